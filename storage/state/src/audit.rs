@@ -1,6 +1,6 @@
 //! [`Audit`] detects damage to the stored state. It recomputes the hash of the live rows (the latest version of each
-//! key, and the sessions) in steps while entries are applied, and compares the result with the hash that apply
-//! maintains.
+//! key, and the sessions, which hold the outcomes of recent requests) in steps while entries are applied, and compares
+//! the result with the hash that apply maintains.
 //!
 //! The hash is a sum, so the rows need not be read at one moment: when apply changes a row that the audit has already
 //! read, it updates the audit's sum as well. A step runs between two applies, never during one.

@@ -11,23 +11,25 @@ use quilt_proto::Revision;
 pub struct Horizon {
     /// Latest revision, which is always the last one of a transaction.
     pub revision: Revision,
-    /// Cluster time of the last applied entry, in milliseconds.
+    /// Cluster time (the clock that leaders stamp on log entries, by which keys expire) of the last applied entry, in
+    /// milliseconds.
     pub cluster_time_ms: u64,
     /// Wall time of the last applied entry, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
     /// Index of the last applied log entry.
     pub applied_index: u64,
-    /// The current feature level.
+    /// The current feature level: the version of commands and formats that the replicas use.
     pub feature_level: u32,
     /// For each cluster, the oldest revision that reads and watches can start from.
     pub floors: Arc<BTreeMap<String, u64>>,
     /// Dropped clusters that are not forgotten yet. Their keys cannot be read, even if they are still stored.
     pub dropped: Arc<BTreeSet<String>>,
-    /// No cluster was forgotten after this revision. A cluster is *forgotten* when all its rows are swept and it has
+    /// No cluster was forgotten after this revision. A cluster is *forgotten* when all its rows are removed and it has
     /// left `dropped`, so only a reader at an earlier revision can mistake it for an existing cluster. The value
     /// differs between replicas, since each begins with the revision at which it opens its state.
     pub forgotten_upto: Revision,
-    /// Replicas that have opened a session in this epoch.
+    /// Replicas that have registered a session, as each does when it starts, since the control plane was created or
+    /// last restored from a backup.
     pub replicas: Arc<BTreeSet<u64>>,
 }
 

@@ -100,8 +100,8 @@ fn check_versions<S: Store + ?Sized>(
     Ok(hash)
 }
 
-/// Checks that the versions named by history exist. Dropped clusters are skipped, since sweeping removes their
-/// versions.
+/// Checks that the versions named by history exist. Deleted clusters are skipped, since their versions are being
+/// removed in the background.
 fn check_changes<S: Store + ?Sized>(store: &S, found: &mut Vec<String>) -> Result<(), ApplyError> {
     let mut dropped = BTreeSet::new();
     for_each_row(store, Family::Meta, |key, _| {

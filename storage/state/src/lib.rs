@@ -2,14 +2,15 @@
 //!
 //! [`Machine::apply`] is deterministic: its result depends only on the state and the log entry.
 //!
-//! 1. **Time comes from the entry.** Expiry uses only cluster time ([`quilt_proto::Entry::at_ms`]).
+//! 1. **Time comes from the entry.** Expiry uses only *cluster time*, which the leader stamps on the entry
+//!    ([`quilt_proto::Entry::at_ms`]).
 //! 2. **Random values come from the command.** Apply generates none.
 //! 3. **Apply has no side effects** besides the batch it writes. It returns outcomes and events; its caller publishes
 //!    them.
 //! 4. **Iteration order is defined.** Only ordered maps; no floats, and no `usize` in stored data.
 //! 5. **A rejection is an outcome** like any other, the same on every replica. A store error stops the replica.
-//! 6. **Each apply writes one batch** with changes, applied position, membership, sessions and hash. Replaying the log
-//!    from any flushed state gives the same bytes.
+//! 6. **Each apply writes one batch** with changes, applied position, membership, sessions (the outcomes of recent
+//!    requests) and hash. Replaying the log from any flushed state gives the same bytes.
 //! 7. **Requests take effect once.** A repeated request id returns the first outcome; an expired transaction does
 //!    nothing.
 //! 8. **Old logs stay readable.** Messages only gain fields.

@@ -1,4 +1,8 @@
 //! [`Machine`]: applies log entries in order, and keeps in memory the few facts that every entry needs.
+//!
+//! A deleted cluster is first *dropped* (marked as unreadable), then *swept* (its rows are removed in steps), and
+//! finally *forgotten* (no longer tracked in memory). The *feature level* is the version of commands and formats in
+//! use. The *audit* recomputes the hash of the stored rows in the background, to find damage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! [`new_epoch`] turns a copy of a state into the first state of a new *epoch*: a life of the control plane that begins
 //! when a backup is restored or a lost quorum is recovered.
 //!
-//! Objects are kept. History, sessions, the log position and keys that must not come back are removed. The revision
-//! jumps past every revision that the old epoch can have assigned, and the history of every cluster begins there. So
-//! each watch has to list again, and cannot miss changes that were lost.
+//! Objects are kept. History, sessions (the outcomes of recent requests), the log position and keys that must not come
+//! back are removed. The revision jumps past every revision that the old epoch can have assigned, and the history of
+//! every cluster begins there. So each watch has to list again, and cannot miss changes that were lost.
 //!
 //! The writes are not atomic: the caller must be the only user of the store, and deletes the copy after an error.
 
@@ -99,7 +99,8 @@ pub fn new_epoch<S: Store + ?Sized>(store: &S, options: &EpochOptions<'_>) -> Re
         write_if_full(store, &mut pending.batch)
     })?;
 
-    // The history of every cluster that has rows or a floor begins at the new revision.
+    // The history of every cluster that has rows or a floor (a recorded oldest readable revision) begins at the new
+    // revision.
     for_each_row(store, Family::Meta, |key, _| {
         if let Some(cluster) = row::split_floor(key) {
             clusters.insert(cluster.to_owned());

@@ -56,7 +56,8 @@ pub(crate) struct Pending<'a, S: ?Sized> {
     pub(crate) hash: StateHash,
     /// Number of keys after this batch.
     pub(crate) live_keys: u64,
-    /// If an audit is running: for each change of a latest version, the key and the old and new hash of its row.
+    /// If an audit is recomputing the hash in the background: for each change of a latest version, the key and the old
+    /// and new hash of its row.
     pub(crate) hash_changes: Option<Vec<(Bytes, StateHash, StateHash)>>,
 }
 

@@ -1,5 +1,9 @@
 //! Builds and splits the row keys of each column family of the store. In the comments, `‖` is concatenation and `!` is
 //! bitwise negation. Numbers are big-endian, so that rows sort by them.
+//!
+//! A cluster's *floor* is its oldest readable revision. A deleted cluster is *dropped* while its rows are being
+//! removed, and *forgotten* afterwards. A *session* is one process lifetime of a replica, and holds the outcomes of its
+//! recent requests.
 
 use bytes::Bytes;
 use quilt_proto::Revision;

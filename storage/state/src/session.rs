@@ -45,14 +45,15 @@ struct OpenSession {
 pub(crate) enum Seen<'a> {
     New,
     Answered(&'a Outcome),
-    /// The session is closed, or has acknowledged the outcome. Its owner does not send the request any more.
+    /// The session is closed, or has acknowledged the outcome. Its replica does not send the request any more.
     Closed,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Sessions {
     open: BTreeMap<u64, OpenSession>,
-    /// Replicas that have a session, which is every replica that has started in this epoch.
+    /// Replicas that have a session, which is every replica that has started since the control plane was created or
+    /// last restored.
     replicas: Arc<BTreeSet<u64>>,
     /// Rows that have to be written: of sessions (`None`) and of chunks of outcomes.
     changed: BTreeSet<(u64, Option<u64>)>,

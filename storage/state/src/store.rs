@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-/// A column family: a separate key space of the store.
+/// A column family: a separate key space of the store. Below, `‖` is concatenation and `!` is bitwise negation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
     /// `key ‖ !revision` → record; empty for a tombstone. The newest version of a key comes first.
@@ -14,8 +14,9 @@ pub enum Family {
     /// `expiry ‖ key` → empty. Keys in the order in which they expire.
     Expiry,
     /// `session` → session, and `session ‖ chunk` → outcomes of consecutive requests, so that retries take effect once.
+    /// A session is one process lifetime of a replica.
     Sessions,
-    /// The machine's own row, history floors and dropped clusters.
+    /// The state machine's own row, the oldest readable revision of each cluster, and the marks of deleted clusters.
     Meta,
 }
 

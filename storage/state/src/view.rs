@@ -1,8 +1,8 @@
 //! [`View`]: reads the state at one revision, and the changes since another.
 //!
-//! A view keeps no snapshot of the store open. It reads versions at its revision, and needs a current [`Horizon`] after
-//! a long pause, since compaction may have removed its revision meanwhile. The oldest revision of a cluster that
-//! compaction has left is the cluster's *floor*.
+//! A view keeps no snapshot of the store open. It reads versions at its revision, and needs a current [`Horizon`] (the
+//! range of readable revisions) after a long pause, since compaction may have removed its revision meanwhile. The
+//! oldest revision of a cluster that compaction has left is the cluster's *floor*.
 //!
 //! Expired keys are part of a revision until a later revision deletes them. Only the latest state hides them from the
 //! moment they expire (docs/decisions/0032).
@@ -58,7 +58,7 @@ pub struct Limit {
 pub enum ExpiredKeys {
     /// Shown, so that a revision reads the same on every replica and at any time.
     Visible,
-    /// Hidden if they have expired at this cluster time, in milliseconds.
+    /// Hidden if they have expired at this cluster time (the clock that leaders stamp on log entries), in milliseconds.
     HiddenAt(u64),
 }
 
@@ -94,7 +94,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
         Self::new(store, horizon, horizon.revision, ExpiredKeys::HiddenAt(horizon.cluster_time_ms))
     }
 
-    /// Checks that `cluster` is not dropped, and that this view's revision is not compacted.
+    /// Checks that `cluster` is not deleted, and that this view's revision is not compacted.
     fn check_readable(&self, cluster: &str) -> Result<(), ViewError> {
         if self.horizon.dropped.contains(cluster) {
             return Err(ViewError::Dropped);

@@ -1,5 +1,6 @@
-//! The feature level is part of the state: log entries raise it, nothing lowers it, and it is there after a restart.
-//! Entries that only a later release can apply stop the machine before it writes anything.
+//! The *feature level*, the version of commands and formats that the replicas use, is part of the state: log entries
+//! raise it, nothing lowers it, and it is there after a restart. Entries that only a later release can apply stop the
+//! state machine before it writes anything.
 
 use std::sync::Arc;
 
@@ -25,8 +26,8 @@ fn put() -> Command {
     Txn::new(vec![], vec![Op::put(&key, "{}")]).into()
 }
 
-/// Data of a release without levels has level 0. A raised level is still there when the state is opened again, and in a
-/// new epoch.
+/// Data of a release without levels has level 0. A raised level is still there when the state is opened again, and
+/// after it is restored as from a backup.
 #[test]
 fn the_level_is_part_of_the_state() {
     let store = Arc::new(MemoryStore::new());

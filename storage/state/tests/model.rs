@@ -1,6 +1,10 @@
 //! Compares the machine with a simple model. For any sequence of commands in several clusters, outcomes, revisions and
 //! events are those that the model predicts, the rows are consistent, every readable revision stays the same, replaying
 //! the log in other batches gives the same rows, and history leads from any readable revision to the latest one.
+//!
+//! A cluster's *floor* is its oldest readable revision. A *dropped* cluster is deleted, and *sweeps* remove its rows.
+//! *Cluster time* is the time stamped on log entries. An *audit* recomputes the state's hash from its rows. A new
+//! *epoch* begins when a backup is restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

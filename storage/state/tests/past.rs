@@ -19,7 +19,8 @@ impl Replica {
         Self { machine: Machine::open(Arc::clone(&store)).expect("opens"), store, index: 0 }
     }
 
-    /// Applies an entry with one command at the given cluster time, and returns its outcome if it has one.
+    /// Applies an entry with one command, and returns its outcome if it has one. The entry is stamped with the given
+    /// *cluster time*, by which keys expire.
     fn apply(&mut self, at_ms: u64, command: impl Into<Command>) -> Option<outcome::Result> {
         self.index += 1;
         let entry = Entry { at_ms, wall_ms: 0, commands: vec![command.into()] };
@@ -149,7 +150,7 @@ fn the_latest_state_hides_expired_keys() {
     assert_eq!(replica.page(revision, taken, Some(&key("b"))).0, None);
 }
 
-/// Transactions see the latest state: for every kind of compare, an expired key is absent.
+/// Transactions see the latest state: for every kind of compare (precondition), an expired key is absent.
 #[test]
 fn compares_treat_expired_keys_as_absent() {
     let lent = key("lent");

@@ -1,5 +1,5 @@
-//! Tests how a dropped (deleted) cluster is swept, which removes its rows, and then forgotten. The cursors that a
-//! replica keeps in memory from earlier sweeps must not change any result.
+//! Tests how a dropped (deleted) cluster is swept, which removes its rows, and then forgotten, after which only its id
+//! is left. The cursors that a replica keeps in memory from earlier sweeps must not change any result.
 
 use std::sync::Arc;
 
@@ -63,7 +63,7 @@ fn keys_expire_during_a_sweep() {
             }
             replicas.apply(command::Kind::Sweep(Sweep { limit }));
             if sweep == sweeps_before {
-                // All keys are due.
+                // All keys have expired by then.
                 replicas.now_ms += 10_000;
                 replicas.apply(command::Kind::Expire(Expire { limit: 100 }));
             }
@@ -86,7 +86,8 @@ fn forget() -> command::Kind {
     command::Kind::ForgetClusters(ForgetClusters { clusters: vec!["gone".into()] })
 }
 
-/// Returns replicas at a feature level, with a dropped cluster that has rows and a floor.
+/// Returns replicas at a feature level (version of commands and formats), with a dropped cluster that has rows and a
+/// floor (a recorded oldest readable revision).
 fn drop_at_level(level: u32) -> Replicas {
     let mut replicas = Replicas::new();
     replicas.apply(command::Kind::RaiseFeatureLevel(FeatureLevel { level, release: String::new() }));

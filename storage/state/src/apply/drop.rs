@@ -1,5 +1,6 @@
-//! Drops a whole cluster: a mark makes it unreadable at once, and sweeping frees the space later. In the end the
-//! cluster is forgotten: only its id stays, in a row that is never loaded into memory.
+//! Drops (deletes) a whole cluster. A row that *marks* it as dropped makes it unreadable at once, and *sweeping* later
+//! removes its rows in bounded steps. In the end the cluster is *forgotten*: only its id stays, in a row that is never
+//! loaded into memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -60,7 +61,7 @@ impl SweepCursors {
 
         let mut rows = self.count_rows(store, dropped, bytes_max)?;
         if rows == 0 && self.is_sweeping {
-            // Keys may have expired behind the cursors.
+            // Keys may have expired since, and their tombstones may lie before the cursors.
             self.starts.clear();
             rows = self.count_rows(store, dropped, bytes_max)?;
         }
@@ -82,7 +83,8 @@ impl SweepCursors {
         for cluster in dropped {
             let Ok(prefix) = KeyPrefix::cluster(cluster) else { continue };
 
-            // A cluster is unreadable before its mark is written, and the same batch may have its last rows.
+            // A cluster is announced as dropped before the batch with its mark is written, and that batch may still add
+            // rows to it. So its cursors must not move until the mark is in the store.
             let is_new = *self.cursor_mut(Family::Versions, &prefix) == *prefix.bytes();
             if is_new && store.get(Family::Meta, &row::dropped(cluster))?.is_none() {
                 continue;
@@ -118,7 +120,7 @@ pub(super) fn mark<S: Store + ?Sized>(
     applied: &mut Applied,
     cluster: &str,
 ) {
-    // The tenant range is not a cluster and cannot be dropped.
+    // The empty name stands for the objects outside any cluster, such as tenants, which cannot be dropped.
     if cluster.is_empty() || facts.dropped.contains(cluster) {
         return;
     }
@@ -225,7 +227,7 @@ fn remove<S: Store + ?Sized>(
     let (rows, has_more) = pending.rows(family, cursor, to, budget)?;
     *cursor = rows.first().map_or_else(|| Bytes::copy_from_slice(to), |(row_key, _)| row_key.clone());
 
-    // If there are more rows, the last key may have versions among them.
+    // If there are more rows, they may include further versions of the last key.
     let last = if has_more { rows.last() } else { None };
     let incomplete_key = last.and_then(|(row_key, _)| row::split_version(row_key)).map(|(key, _)| key.to_vec());
 

@@ -10,7 +10,8 @@ use crate::pending::Pending;
 use crate::row;
 use crate::store::{Family, Store};
 
-/// Deletes up to `limit` keys whose time to live has ended by the current cluster time.
+/// Deletes up to `limit` keys whose time to live has ended by the current cluster time, which is the time that the
+/// leader stamped on the log entry.
 pub(super) fn apply<S: Store + ?Sized>(
     facts: &mut Facts,
     pending: &mut Pending<'_, S>,
@@ -30,7 +31,8 @@ pub(super) fn apply<S: Store + ?Sized>(
         let key = Key::from_bytes(bytes).map_err(|_| ApplyError::Broken("an expiry row has a malformed key"))?;
 
         if facts.dropped.contains(key.cluster()) {
-            // The tombstone is a new row of the dropped cluster, and may lie before the cursors of the sweep.
+            // The rows of a deleted cluster are removed in steps, from a remembered position on. The tombstone is a new
+            // row that may lie before that position, so the position is reset.
             facts.sweep_cursors.forget(key.cluster());
         }
 

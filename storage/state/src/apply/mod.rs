@@ -32,7 +32,7 @@ pub(crate) fn entry<S: Store + ?Sized>(
     index: u64,
     entry: &Entry,
 ) -> Result<(), ApplyError> {
-    // Cluster time never goes back, even if a leader sends a lower one.
+    // Cluster time, the clock by which keys expire, never goes back, even if a leader stamps a lower time on an entry.
     facts.cluster_time_ms = facts.cluster_time_ms.max(entry.at_ms);
     facts.wall_ms = entry.wall_ms;
 
@@ -55,7 +55,7 @@ pub(crate) fn entry<S: Store + ?Sized>(
                     facts.feature_level = raised.clone();
                 }
             }
-            // Cannot happen while all members support the feature level, which keeps unknown commands out of the log.
+            // Cannot happen normally: a leader proposes a new kind of command only once all members support it.
             None => return Err(ApplyError::UnknownCommand { index }),
         }
     }

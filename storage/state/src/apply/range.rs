@@ -27,7 +27,7 @@ impl Deletions {
 }
 
 /// Finds the keys that a delete-range deletes; `None` for other operations. Stops early at limits of keys, tombstones
-/// and bytes. Expired keys count as absent, and are left for `Expire`.
+/// and bytes. Expired keys count as absent, and are left for the command `Expire`.
 pub(super) fn find<S: Store + ?Sized>(
     facts: &Facts,
     pending: &Pending<'_, S>,

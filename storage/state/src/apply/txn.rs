@@ -1,4 +1,5 @@
-//! Applies transactions: all operations if every compare holds, else none; and each request only once.
+//! Applies transactions: all operations if every *compare* (a precondition on a key) holds, else none; and each request
+//! only once.
 
 use bytes::Bytes;
 use quilt_proto::state::{Applied, Expired, Put, Rejected, compare, op, outcome};
@@ -160,8 +161,9 @@ fn splice(value: &Bytes, at: u32, revision: Revision) -> Bytes {
 
 /// Validates a transaction and returns its cluster, and the keys of its puts and deletes in their order.
 ///
-/// A transaction writes in one cluster, or in the tenant range. Its compares may use the tenant range in addition,
-/// because a write in a cluster depends on the credential of the caller and on the cluster's entry in the directory.
+/// A transaction writes in one cluster, or in the *tenant range*, which holds the objects outside any cluster. Its
+/// compares may use the tenant range in addition, because a write in a cluster depends on the credential of the caller
+/// and on the cluster's entry in the directory of clusters.
 fn validate(txn: &Txn) -> Result<(String, Vec<Key>), String> {
     if txn.ops.len() > TXN_OPS_MAX || txn.compares.len() > TXN_COMPARES_MAX {
         return Err(format!(
