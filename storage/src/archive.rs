@@ -26,7 +26,8 @@ const MANIFEST_BYTES_MAX: u32 = 16 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Returns the total length of a backup of `snapshot`, and its content in chunks. The iterator blocks while it reads a
-/// chunk. `root_key` is the fingerprint of the root key, which is stored in the manifest.
+/// chunk. `root_key` is the fingerprint of the key that encrypts the secrets in the state; it is stored in the
+/// manifest.
 pub fn chunks(
     snapshot: Arc<Snapshot>,
     root_key: Option<String>,

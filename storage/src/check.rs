@@ -36,7 +36,7 @@ pub enum Remedy {
     /// Start the replica: it repairs itself from its own intact data or from a peer.
     #[default]
     Start,
-    /// Replace the replica: its vote or its identity is lost, so it must not start again.
+    /// Replace the replica: its Raft vote or the file that identifies it is lost, so it must not start again.
     Replace,
     /// Choose between two histories: the replica has acknowledged writes that the other replicas have lost.
     ChooseHistory,

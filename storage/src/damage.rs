@@ -1,4 +1,5 @@
-//! Damage of the state: how it is detected, how the next start learns of it, and where the damaged files are moved.
+//! Damage of the *state*, the RocksDB database that results from applying the Raft log: how it is detected, how the
+//! next start learns of it, and where the damaged files are moved.
 //!
 //! A state in which any byte is wrong is not used again, even if most of it is intact. The next start moves it aside
 //! and restores the state from a snapshot. The log and the vote, which other replicas rely on, are not affected.
@@ -13,11 +14,11 @@ use rocksdb::ErrorKind;
 
 use crate::{files, home};
 
-/// File in the directory of the states that says why the current state is damaged. Removed once it has been replaced.
+/// File in `state/` that says why the current state is damaged. Removed once that state has been replaced.
 const MARKER: &str = "DAMAGED";
 
-/// File in the directory of the states that says how the state contradicts the log of the other replicas. Such a state
-/// is intact, and is not replaced automatically.
+/// File in `state/` that says how the state contradicts the log of the other replicas. Such a state is intact, and is
+/// not replaced automatically.
 const CONFLICT: &str = "CONFLICT";
 
 /// Directory that keeps the last damaged state for investigation.
@@ -128,8 +129,8 @@ fn remove_marker(home: &Path) -> io::Result<()> {
     }
 }
 
-/// Moves all states to a directory of their own, and deletes those that were moved there before. Returns the directory,
-/// or `None` if there was no state.
+/// Moves all databases in `state/` to a directory of their own, and deletes those that were moved there before. Returns
+/// the directory, or `None` if there was no state.
 pub(crate) fn set_aside(home: &Path) -> io::Result<Option<PathBuf>> {
     let states = home::states(home);
     let dirs = || -> io::Result<Vec<String>> {

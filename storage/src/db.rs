@@ -70,8 +70,9 @@ const FILE_BYTES: u64 = 64 << 20;
 /// tables, and the replica would exit as if its disk had stalled. There is a limit because a read opens all these tables.
 const LOG_LEVEL_ZERO_TABLES_MAX: i32 = 500;
 
-/// Family of all rows of the log that are not entries: vote, committed entry and purged position. In the family of
-/// entries, keys only increase, so its tables never overlap, and compaction moves them instead of rewriting the log.
+/// Column family of the *marks*, all rows of the log that are not entries: vote, committed entry and purged position.
+/// They are kept apart so that keys only increase in the family of entries. Its tables then never overlap, and
+/// compaction moves them instead of rewriting the log.
 pub(crate) const MARKS: &str = "marks";
 
 /// Returns the column family [`MARKS`] of the log.

@@ -1,5 +1,8 @@
 //! The identity file of a data directory: version of the on-disk format, control plane, replica, epoch, feature
 //! level, and the fingerprint of the root key.
+//!
+//! An *epoch* begins with each restore from a backup. A *feature level* is a version of the commands and formats that
+//! the replicas use; it is raised once all of them support it. The *root key* encrypts the secrets in the state.
 
 use std::collections::BTreeMap;
 use std::io;

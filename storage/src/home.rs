@@ -15,6 +15,10 @@
 //! damaged-log/    the last damaged log
 //! log.new/        a log that is being built to replace a damaged one
 //! ```
+//!
+//! The *state* is the RocksDB database that results from applying the log. An *epoch* begins with each restore from a
+//! backup. The *feature level* is the version of commands and formats in use. The *root key* encrypts the secrets in
+//! the state.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -152,8 +156,8 @@ impl Home {
         let opener = StateOpener { dir, memory, cache, presence };
         let (state, missing) = match opener.open_current()? {
             OpenedState::Intact(state) => {
-                // The bounds of a log that has lost entries cannot be compared with the state until the loss is
-                // resolved.
+                // A log that has lost entries cannot be compared with the state until a state that covers these entries
+                // has been restored.
                 if log_is_complete {
                     check_consistency(dir, &*log, &state)?;
                 }
@@ -289,8 +293,8 @@ pub(crate) fn lock(dir: &Path) -> Result<File, HomeError> {
 
     let mode = std::fs::metadata(dir).map_err(io_error(dir))?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        // An empty directory was created for this replica, so fix its mode. With data in it, the operator has to
-        // decide.
+        // The mode of an empty directory is corrected, since it was created for this replica. If it has data, the
+        // operator has to decide about its mode.
         if !files::names(dir).map_err(io_error(dir))?.is_empty() {
             return Err(HomeError::Mode { dir: dir.into(), mode });
         }

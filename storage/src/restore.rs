@@ -104,8 +104,8 @@ pub fn restore(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Resul
     for name in home::DATA.iter().rev() {
         let from = new.join(name);
         let to = dir.join(name);
-        // A directory here was left by an interrupted restore into the same epoch, which has set the earlier data aside
-        // already.
+        // A directory here was left by an interrupted restore into the same epoch, which has already moved the earlier
+        // data to `before-<epoch>`.
         files::remove_dir(&to).map_err(io_error(&to))?;
         std::fs::rename(&from, &to).map_err(io_error(&to))?;
         files::sync_dir(dir).map_err(io_error(dir))?;

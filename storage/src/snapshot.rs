@@ -431,8 +431,8 @@ impl Snapshots {
         files::replace(&path, members).map_err(io_error(&path))
     }
 
-    /// Raises the feature level of the data directory. Has to be called before the state reaches that level, so that
-    /// releases that do not support it refuse the directory.
+    /// Raises the feature level (the version of commands and formats) that is recorded in the data directory. Has to be
+    /// called before the state reaches that level, so that releases that do not support it refuse the directory.
     ///
     /// # Errors
     /// The identity file cannot be read or written.

@@ -53,7 +53,8 @@ impl RocksStore {
         &self.damage
     }
 
-    /// Returns a function that converts an error of a read at `key`, and marks the state if the error means damage.
+    /// Returns a function that converts an error of a read at `key`, and marks the state as damaged if the error means
+    /// damage.
     fn failed(&self, family: Family, key: &[u8]) -> impl Fn(rocksdb::Error) -> StoreError {
         move |error| self.damage.store_error(Some(family), key, &error)
     }

@@ -1,5 +1,9 @@
 //! Flipped bytes and missing files in a data directory are detected, repaired, or harmless. No read returns wrong data,
 //! and no acknowledged entry disappears silently.
+//!
+//! The directory has two RocksDB databases: the Raft *log*, and the *state* that results from applying it. A damaged
+//! state is *set aside*: moved to another directory. A log's *loss* of entries is *resolved* once a restored state
+//! covers them.
 #![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod directory;

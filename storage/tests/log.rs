@@ -162,7 +162,7 @@ fn bytes_are_counted() {
     });
 }
 
-/// A log has the same entries, bounds, marks and size after it was closed and opened again.
+/// A log has the same entries, bounds, vote, committed position and size after it was closed and opened again.
 #[test]
 fn a_log_can_be_reopened() {
     let dir = tempfile::tempdir().unwrap();

@@ -34,8 +34,8 @@ fn saved(dir: &TempDir) -> Vec<u8> {
 }
 
 /// A restored directory can be opened, has every object, a log that begins after the given position, and a snapshot for
-/// new replicas. A second restore into the same or an earlier epoch is refused, because it would assign revisions
-/// again. A restore into a later epoch keeps the old data aside.
+/// new replicas. Each restore begins a numbered *epoch*. A second restore into the same or an earlier epoch is refused,
+/// because it would assign revisions again. A restore into a later epoch keeps the old data in a subdirectory.
 #[test]
 fn a_backup_is_restored() {
     let dir = TempDir::new().expect("a directory");

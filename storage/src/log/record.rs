@@ -11,7 +11,7 @@ pub(super) const VOTE: &[u8] = b"vote";
 pub(super) const COMMITTED: &[u8] = b"committed";
 /// The last purged entry.
 pub(super) const PURGED: &[u8] = b"purged";
-/// Entries that the log has lost. Deleted when the loss is resolved.
+/// Entries that the log has lost through damage. Deleted once a restored state covers them.
 pub(super) const LOST: &[u8] = b"lost";
 
 pub(super) const fn entry_key(index: u64) -> [u8; 8] {

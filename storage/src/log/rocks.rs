@@ -30,7 +30,8 @@ use crate::db::{MARKS, Memory, marks};
 use crate::files;
 use crate::statistics::DatabaseStatistics;
 
-/// File that marks a log as reverted: its entries are intact, but end before entries that the replica has acknowledged.
+/// File that marks a log as reverted to an older copy: its entries are intact, but end before entries that the replica
+/// has acknowledged.
 pub(super) const REVERTED: &str = "REVERTED";
 
 /// File in the directory of the log that says why the log is damaged. The next start repairs the log.
@@ -422,7 +423,7 @@ impl Inner {
         }
     }
 
-    /// Converts an error of a read at an entry, and marks the log if the error means damage.
+    /// Converts an error of a read at an entry, and marks the log as damaged if the error means damage.
     fn read_failed(&self, index: u64, error: &rocksdb::Error) -> LogError {
         if is_damage(error) {
             self.mark_damaged(&format!("at or after entry {index}: {error}"));

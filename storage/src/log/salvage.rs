@@ -1,4 +1,4 @@
-//! Recovers a damaged log: builds a new log from the intact part, and sets the damaged one aside.
+//! Recovers a damaged Raft log: builds a new log from the intact part, and moves the damaged one to another directory.
 //!
 //! Other replicas rely on the vote of this replica, and on the entries that it acknowledged. The vote is stored twice,
 //! so it survives damage in one place. If the entries after the damage are intact up to the end of the log, they are
@@ -137,7 +137,7 @@ fn examine(db: &DB, log: &Path) -> Option<Salvaged> {
     let marks = marks(db).ok()?;
     let vote = match db.get_cf(marks, VOTE) {
         Ok(Some(vote)) => Some(Bytes::from(vote)),
-        // A missing vote may be part of the damage, so the file beside the database decides.
+        // A missing vote may be part of the damage, so the second copy, in a file beside the database, decides.
         Ok(None) | Err(_) => match read(log) {
             Ok(VoteCopy::Vote(vote)) => vote,
             _ => return None,
@@ -228,7 +228,8 @@ fn build(dir: &Path, memory: &Memory, salvaged: &Salvaged, old: Option<&DB>) -> 
             if index == first
                 && let Some(Loss::Upto(lost)) = salvaged.loss
             {
-                // The log begins after the lost entries. Their term and leader are unknown until the loss is resolved.
+                // The log begins after the lost entries. Their term and leader are unknown until a state that covers
+                // them is restored.
                 let placed = decode_entry(index, &value)?;
                 let offset = placed.end_offset.saturating_sub(placed.record.size());
                 purged = Some((LogPosition { index: lost, term: 0, leader: 0 }, offset));

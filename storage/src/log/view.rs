@@ -4,6 +4,8 @@
 //! The view includes a write as soon as it is queued. Entries are evicted from memory only after they have been written
 //! to the database. An *offset* is the total size of all entries that were ever appended before a point in the log.
 //! Methods that may need an evicted entry take a function `stored`, which reads it from the database.
+//!
+//! A *loss* is a range of entries that damage has destroyed. It is *resolved* once a restored state covers them.
 
 use std::collections::VecDeque;
 use std::ops::Range;

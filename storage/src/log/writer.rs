@@ -30,7 +30,7 @@ pub(super) enum Change {
         upto: LogPosition,
         end_offset: u64,
     },
-    /// The log continues after this position, and no longer has a loss.
+    /// A restored state covers the entries that damage has destroyed, so the log continues after this position.
     ResolveLoss {
         at: LogPosition,
         end_offset: u64,
@@ -63,7 +63,7 @@ pub(super) struct Write {
     pub(super) done: Option<Completion>,
 }
 
-/// Extra capacity of a batch, for keys and marks.
+/// Extra capacity of a batch, for keys and for the rows that are not entries, such as the vote.
 const BATCH_SPARE_BYTES: usize = 4 << 10;
 
 impl Write {
@@ -147,7 +147,7 @@ impl Writer {
                     batch.delete_range(&entry_key(*index)[..], &ENTRIES_END[..]);
                 }
                 Change::Purge { upto, end_offset } => {
-                    // Only the mark is written. Deleting the rows would make compaction rewrite all tables.
+                    // Only the purged position is written. Deleting the rows would make compaction rewrite all tables.
                     batch.put_cf(marks, PURGED, encode_purge(*upto, *end_offset));
                     purged = Some((upto.index, *end_offset));
                 }

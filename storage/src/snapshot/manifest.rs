@@ -55,7 +55,7 @@ pub struct Manifest {
     /// Wall time of the last applied entry, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "13")]
     pub wall_ms: u64,
-    /// Absent at level 0.
+    /// The version of commands and formats that the state uses. Absent at level 0, which is that of the first release.
     #[prost(message, optional, tag = "14")]
     pub feature_level: Option<FeatureLevel>,
     /// Fingerprint of the key that encrypts the secrets in the state. Only in backups, and not in those of earlier
@@ -273,8 +273,8 @@ mod tests {
         }
     }
 
-    /// The first release can read snapshots at level 0. Later ones contain their level, and an unsupported level is
-    /// refused with an error that names the release to start.
+    /// The first release can read snapshots at feature level 0. Snapshots at higher levels contain their level, and an
+    /// unsupported level is refused with an error that names the release to start.
     #[test]
     fn the_format_depends_on_the_feature_level() {
         let stored = IdentityFile::new(Identity { cluster: "plane-1".into(), replica: 1 }, 0);

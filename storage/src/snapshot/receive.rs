@@ -121,7 +121,8 @@ impl Shared {
             }
         };
 
-        // Must be first, so that a release that cannot read the new state refuses the directory.
+        // The state's feature level (its version of commands and formats) must be recorded first, so that a release
+        // that cannot read the new state refuses the directory.
         raise_level(&self.home, level)?;
         // From here on, a restart opens the new state.
         home::point_to_state(&self.home, name).map_err(io_error(dir))?;
