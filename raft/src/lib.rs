@@ -1,8 +1,8 @@
 //! `quilt-raft`: replicates the state with Raft.
 //!
 //! The only crate that uses openraft. Its interface is [`Replica`]: exactly-once writes and linearizable reads on every
-//! replica, watches that neither lose nor repeat a change, and fenced writes for the leader. It does not know HTTP,
-//! kinds or the meaning of values, and leaves storage to `quilt-storage`.
+//! replica, watches that neither lose nor repeat a change, and *fenced* writes for the leader, which take effect only
+//! if it still leads. It does not know HTTP, kinds or the meaning of values, and leaves storage to `quilt-storage`.
 //!
 //! # Reading order
 //!
@@ -85,7 +85,7 @@ pub use transport::{Listener, PeerIdentity, TransportOptions};
 #[cfg(not(simulated))]
 pub use transport::{Probe, peer_name, reachable, replica_of};
 
-/// The pools that this crate opens.
+/// The pools that this crate opens. A pool is a limited resource of a replica that the tenants share.
 pub const POOLS: &[quilt_shares::PoolSpec] = &[
     apply::queue_pools::OPEN_WRITES,
     apply::queue_pools::SENT_WRITES,

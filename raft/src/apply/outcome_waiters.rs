@@ -9,7 +9,7 @@ use quilt_proto::{Outcome, RequestId};
 use quilt_state::RequestOutcome;
 use tokio::sync::mpsc;
 
-/// The session and the sequence number of a request.
+/// Identifies a request: the session (one process lifetime) of the replica that sent it, and its sequence number there.
 type Key = (u64, u64);
 
 /// Forwarded requests whose outcome is awaited on this leader.

@@ -1,7 +1,8 @@
-//! [`QueuePools`]: limits each tenant's share of the reads and writes that are on their way to the leader.
+//! [`QueuePools`]: limits each tenant's share of the reads and writes that are on their way to the leader. A *pool* is
+//! a limited capacity that tenants share: a request takes a part of it, and gives that part back when it ends.
 //!
-//! The forwarder, the proposer and the log keep the order of writes. So a large write waits here, where tenants take turns,
-//! and only a few MiB are ahead of any write that has been sent.
+//! Once a write is sent, it cannot overtake earlier writes on its way into the leader's log. So a large write waits
+//! here, where tenants take turns, and only a few MiB are ahead of any write that has been sent.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -86,7 +87,8 @@ impl QueuePools {
             return Ok(WriteClaims { _open: Some(open), _sent: None });
         }
 
-        // A timeout is no refusal, because its usual cause is the lack of a leader.
+        // A timeout is reported as "not applied" rather than as overload, because its usual cause is the lack of a
+        // leader.
         let sent = take_within(&self.sent_writes, holder, bytes, deadline).await.ok_or(ProposeError::NotApplied)?;
         Ok(WriteClaims { _open: Some(open), _sent: Some(sent) })
     }

@@ -5,7 +5,11 @@
 //! which it could have taken effect have been applied, and it was in none.
 //!
 //! Requests are numbered within a *session*, one process lifetime of this replica, so that the state machine applies a
-//! resent request only once. A *fenced* request may be appended only by the leadership that its fence names.
+//! resent request only once. A *leadership* is the period in which one replica leads in one term. A *fenced* request
+//! may be appended only by the leadership that its fence names.
+//!
+//! The leader's *meter* checks each write against the budget of its tenant. *Cluster time* is the clock that leaders
+//! stamp on log entries; a request expires by it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -33,14 +37,14 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 pub(crate) const TXN_ENCODED_BYTES_MAX: usize = 15 << 20;
 /// A request whose attempt has ended without an answer is resent, but no sooner than this after it was sent.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
-/// How often open requests are checked for that.
+/// How often open requests are checked for whether they must be resent.
 const RESEND_CHECK: Duration = Duration::from_millis(50);
 /// For this long after a connection has stalled, requests are sent one by one, the smallest first. On a path that drops
 /// large packets, a batch of all waiting requests would otherwise stall each new connection.
 const ONE_BY_ONE_FOR: Duration = Duration::from_secs(1);
 /// How long an outcome from the leader waits for the local apply.
 const LOCAL_APPLY_WAIT: Duration = Duration::from_millis(250);
-/// How long a request that is undecided at its deadline is followed further.
+/// How long the outcome of a request is still sought in the log after its deadline has passed.
 const RESOLVE_FOR: Duration = Duration::from_secs(20);
 
 /// How a request ended.
@@ -60,7 +64,7 @@ pub(crate) enum RequestResult {
     Unknown,
 }
 
-/// A transaction together with its share of the pools that limit open writes.
+/// A transaction together with the capacity that it has reserved under the limits on open writes.
 #[derive(Default)]
 pub(crate) struct AdmittedTxn {
     pub(crate) txn: Txn,
@@ -316,7 +320,8 @@ impl Requests {
 
     /// Records the outcome that the leader sent. Local apply will confirm it, or already has.
     pub(crate) fn leader_answered(&self, session: u64, sequence: u64, outcome: Outcome) {
-        // An invalid outcome can also mean that the session is closed; only the local log shows which it is.
+        // The outcome `Invalid` can mean that the request is invalid or that its session is closed. Only the local log
+        // shows which, so wait for the local apply.
         if matches!(outcome.result, None | Some(outcome::Result::Invalid(_))) {
             return;
         }
@@ -407,7 +412,8 @@ impl Requests {
         }
 
         table.seen = mark;
-        // A session that was closed before the snapshot took its outcomes with it.
+        // If the session was closed before the snapshot was taken, the snapshot lacks its outcomes, so they are
+        // unknown.
         self.settle_session(&mut table, machine, &RequestResult::Unknown);
     }
 
@@ -550,7 +556,7 @@ mod tests {
         }
     }
 
-    /// While one attempt may still be applied, the refusal of another one is no answer.
+    /// While one attempt may still be applied, the refusal of another attempt does not answer the request.
     #[tokio::test]
     async fn a_request_is_over_budget_once_every_attempt_was_refused() {
         let requests = Requests::new(Mark::default());

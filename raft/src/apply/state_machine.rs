@@ -1,5 +1,7 @@
 //! openraft's state machine on top of [`quilt_state::Machine`]: applies committed entries in batches, then notifies the
 //! waiting parts, always in the same order: rows, meter, horizon, watchers, this replica's requests, forwarded requests.
+//!
+//! The *meter* counts what each tenant stores. The *horizon* tells readers which revisions can be read.
 
 use std::io;
 use std::sync::Arc;
@@ -107,7 +109,7 @@ impl StateMachine {
         }
 
         let batch = DecodedBatch::decode(batch)?;
-        // Recording a feature level waits for the disk.
+        // Recording a new feature level (the version of the replicated behaviour and data format) waits for the disk.
         if feature::raised(&batch.inputs).is_some() {
             return self.apply_blocking(move || Ok(batch)).await;
         }

@@ -197,8 +197,8 @@ impl StoreBuilder<TypeConfig, LogStore, SuiteMachine, (TempDir, Home)> for OnDis
     }
 }
 
-/// A replica purges only entries that its state holds, so a request for a snapshot of an empty state means that it has
-/// lost them.
+/// A replica purges only entries that its state holds. So if openraft asks for a snapshot and the state is empty, the
+/// state has lost those entries.
 #[cfg(all(test, not(simulated)))]
 #[tokio::test]
 async fn an_empty_state_gets_no_snapshot() {

@@ -16,16 +16,19 @@ pub enum ProposeError {
     /// A queue is full; the transaction was not sent.
     #[error("overloaded: limit {limit} is reached")]
     Overloaded { limit: &'static str },
-    /// The leader's [`crate::Meter`] has refused the transaction: it was not applied and never will be.
+    /// The leader's [`crate::Meter`], which checks writes against their tenant's budget, has refused the transaction:
+    /// it was not applied and never will be.
     #[error("{0}")]
     OverBudget(Box<OverBudget>),
-    /// The request is past its allowance, or its tenant past its share; the transaction was not sent.
+    /// The request has exceeded its own resource limit, or its tenant has exceeded its share of the replica's
+    /// resources; the transaction was not sent.
     #[error(transparent)]
     Exceeded(#[from] Exceeded),
     /// The transaction itself is invalid.
     #[error("invalid transaction: {0}")]
     Invalid(String),
-    /// Only from [`crate::Replica::propose_local`]: that leadership has ended and the transaction was not applied.
+    /// Only from [`crate::Replica::propose_local`]: this replica no longer leads in the term that the caller named, and
+    /// the transaction was not applied.
     #[error("no longer the leader")]
     NotLeader,
     /// The replica is shutting down or has failed.
@@ -52,7 +55,8 @@ pub enum ReadError {
     /// The read would exceed the limit with this name.
     #[error("overloaded: limit {limit} is reached")]
     Overloaded { limit: &'static str },
-    /// The request that reads is past its allowance, or its tenant past its share.
+    /// The request that reads has exceeded its own resource limit, or its tenant has exceeded its share of the
+    /// replica's resources.
     #[error(transparent)]
     Exceeded(#[from] Exceeded),
     /// History at that revision has been compacted.
@@ -213,7 +217,8 @@ pub enum OpenError {
     Settings(String),
     #[error("storage: {0}")]
     Storage(String),
-    /// The state has a feature level that this release does not support.
+    /// The state has a feature level (a version of the replicated behaviour and data format) that this release does not
+    /// support.
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
     /// The state or the log is damaged, and no peer is known that could replace it.

@@ -28,7 +28,8 @@ pub fn proposed_membership(record: &quilt_storage::LogRecord) -> Option<Vec<BTre
     Some(membership.get_joint_config().clone())
 }
 
-/// The cluster time in a log entry; `None` for an entry without a stamp.
+/// The cluster time in a log entry, which is the time that the leader stamped on it; `None` for an entry without a
+/// stamp.
 #[must_use]
 pub fn stamp_ms(record: &quilt_storage::LogRecord) -> Option<u64> {
     codec::decode_entry(&EntryBytes(record.payload.clone())).ok().map(|entry| entry.at_ms)

@@ -21,7 +21,7 @@ tokio::task_local! {
 /// What a request is doing or waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// The request waits to be admitted.
+    /// The request waits in a queue before it is served.
     Queue,
     /// The body arrives from the client.
     Receive,
@@ -128,7 +128,7 @@ impl Stopwatch {
         self.0.lock().switch(stage, at);
     }
 
-    /// Attributes the time since the last switch to `stage`.
+    /// Attributes the time since the last change of stage to `stage`.
     pub(crate) fn correct(&self, stage: Stage) {
         self.0.lock().stage = stage;
     }

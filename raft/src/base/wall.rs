@@ -1,8 +1,8 @@
 //! Compares the wall clocks of the replicas. A replica whose clock is wrong raises an alarm and uses the majority's
 //! time.
 //!
-//! Cluster time, by which keys expire, is no reference: it stops while all replicas are down, after which every clock
-//! would seem to be ahead.
+//! *Cluster time*, the clock that leaders stamp on log entries and by which keys expire, cannot serve as the reference:
+//! it stops while all replicas are down, after which every wall clock would seem to be ahead.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

@@ -1,6 +1,9 @@
 //! [`Audit`]: plays a history of writes and changes of the leader, and compares the index that a runner maintains with
-//! one that is built anew from the stored records. It serves the property tests of the controllers and of the
+//! one that is built anew from the stored objects. It serves the property tests of the controllers and of the
 //! scheduler.
+//!
+//! A *runner* is the controllers or the scheduler of one cluster, and its *index* is its in-memory view of that
+//! cluster's objects.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -32,7 +35,8 @@ pub struct Audit<R: ClusterRunner> {
 #[derive(Debug)]
 pub enum AuditStep {
     Write(Op),
-    /// Leads for this many turns of the runner's thread, so that the end can come wherever the runner waits.
+    /// Leads while the runner's task is polled this many times, so that the leadership can end at any point where the
+    /// runner awaits.
     Lead(u64),
 }
 
@@ -66,7 +70,8 @@ impl<R: ClusterRunner> Audit<R> {
                             while compared.lock().len() == known {
                                 host::yield_now().await;
                             }
-                            // A runner yields once more before each of its turns.
+                            // Yield twice for each poll, because the runner itself yields once before each piece of
+                            // work.
                             for _ in 0..2 * turns {
                                 host::yield_now().await;
                             }

@@ -1,5 +1,8 @@
 //! [`Changes`]: the watch that feeds one cluster's runner. It also knows whether the cluster is idle, and when the
 //! runner may do work that is not urgent.
+//!
+//! A *runner* is the controllers or the scheduler of one cluster, and its *index* is its in-memory view of that
+//! cluster's objects. The runner of an idle cluster is dropped to save memory.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,7 +22,8 @@ use crate::base::types::TypeConfig;
 use crate::state::hub::{Batch, EventStream};
 use crate::state::view::Consistency;
 
-/// A cluster whose records have more bytes than this is never idle, because its index takes too long to load.
+/// A cluster whose stored objects have more bytes than this is never idle, because its index takes too long to load
+/// again.
 const IDLE_BYTES_MAX: u64 = 2 << 20;
 
 /// The most events that a follower merges into one batch.
@@ -28,14 +32,14 @@ const MERGED_MAX: usize = 2_048;
 pub struct Changes {
     pub(super) events: EventStream,
     listed: Vec<KeyPrefix>,
-    /// The size of the records under `listed`.
+    /// The size of the stored objects under `listed`.
     bytes: u64,
     is_woken_by: fn(&Key) -> bool,
     idle_after: Duration,
     /// `None` once the cluster has not changed for `idle_after`.
     active_until: Option<Instant>,
-    /// Until this time all work is urgent and needs no [`Turn`], because the change that has woken the runner is part
-    /// of it.
+    /// Until this time all work counts as urgent and needs no [`Turn`], because it includes the reaction to the change
+    /// that has woken the runner.
     urgent_until: Instant,
     turns: Arc<Pool>,
     holder: Holder,
@@ -180,8 +184,8 @@ impl Changes {
         self.active_until.is_some()
     }
 
-    /// Makes work that is not urgent take turns from now on. The change that has woken a follower's runner was handled
-    /// by the leader of that time.
+    /// Ends the time in which all work counts as urgent. Called for a runner that was woken on a follower: the leader
+    /// of that time has already reacted to the change that woke it.
     pub(super) fn end_urgency(&mut self) {
         self.urgent_until = TypeConfig::now();
     }

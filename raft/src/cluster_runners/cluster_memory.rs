@@ -347,8 +347,9 @@ mod tests {
         size
     }
 
-    /// Only the largest cluster is stopped, and then set aside. Memory that it has left behind harms no other cluster,
-    /// and when it is tried again, it is set aside before a larger one.
+    /// Only the largest cluster becomes crowded, and is then set aside. The memory that the process keeps after freeing
+    /// that cluster's caches harms no other cluster. When the cluster is tried again, it is set aside before a larger
+    /// one.
     #[tokio::test]
     async fn the_largest_cluster_gives_way() {
         let (memory, used) = memory();

@@ -12,8 +12,8 @@ use crate::cluster_runners::cluster_memory::CacheSize;
 pub struct RunnerInbox<M> {
     /// The tenant of the cluster.
     pub holder: Holder,
-    /// The value of the cluster's record; empty while the built-in cluster has none. It also counts as changed when
-    /// the feature level has risen.
+    /// The stored object that describes the cluster; empty while the built-in cluster has none. It also counts as
+    /// changed when the feature level (the version of behaviour that all replicas support) has risen.
     pub record: watch::Receiver<Bytes>,
     pub messages: mpsc::Receiver<M>,
     pub run_requests: RunRequests,
@@ -29,9 +29,9 @@ impl<M> RunnerInbox<M> {
     }
 }
 
-/// Requests to do all work now, and the *barrier* that their answers wait for: the revision a runner's view must have
-/// reached before "nothing left to do" means anything. The view is fed by a watch, so changes that the requester has
-/// already seen, and the runner's own last write, may still bring work.
+/// Requests to do all work now. Each is answered when the runner has nothing left to do and its view of the cluster has
+/// reached a revision called the *barrier*. The view is fed by a watch and lags. Without the barrier, it could lack
+/// changes that the requester has already seen, or the runner's own last write, which may still bring work.
 pub struct RunRequests {
     incoming: mpsc::Receiver<oneshot::Sender<()>>,
     open: Vec<oneshot::Sender<()>>,
@@ -87,8 +87,8 @@ impl RunRequests {
 mod tests {
     use super::*;
 
-    /// A request is answered only on a view that shows the runner's own last write and everything that had happened when
-    /// the request came; a lower revision takes nothing back.
+    /// A request is answered only on a view that shows the runner's own last write and everything that had happened
+    /// when the request came. A lower revision does not lower the barrier.
     #[test]
     fn answers_wait_for_the_barrier() {
         let (_sender, incoming) = mpsc::channel(1);

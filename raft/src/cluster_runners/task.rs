@@ -1,6 +1,7 @@
 //! [`Task`]: the life of one cluster's runner (its controllers or its scheduler) on one replica. The task loads the
-//! runner's index of the cluster, follows or leads with it, drops it when the cluster is idle, and waits for a reason
-//! to load it again.
+//! runner's *index*, an in-memory view of the cluster's objects. On a follower it only keeps the index current; on the
+//! leader the runner also acts on it. The task drops the index when the cluster is idle, and waits for a reason to load
+//! it again.
 //!
 //! One such reason is a *check*: after a start or an election, each cluster is loaded once to see whether work is left.
 
@@ -48,7 +49,8 @@ impl<R: ClusterRunner> Common<R> {
         Self { replica, name: runners.name, idle_after: runners.idle_after, new, count }
     }
 
-    /// Logs why something is restarted. The lack of a leader is reported elsewhere, and would be for every cluster.
+    /// Logs why something is restarted. The lack of a leader is not logged here: it is reported elsewhere, and would be
+    /// repeated for every cluster.
     pub(super) fn report(&self, error: &RunnerError, cluster: &str) {
         if matches!(error, RunnerError::NotLeader | RunnerError::Read(ReadError::NoLeader | ReadError::Stopped)) {
             tracing::debug!(%error, runner = self.name, cluster, "restarting");
@@ -189,7 +191,8 @@ impl<R: ClusterRunner> Task<R> {
         }
     }
 
-    /// A runner that has led needs no check in that leadership. The check for a later one stays due.
+    /// Skips the check for the current Raft term, since the runner has already acted as leader in it. The check for a
+    /// later term stays due.
     fn skip_check(&mut self) {
         self.check_due.mark_unchanged();
         if self.leader.has_changed().unwrap_or(true) {
@@ -247,7 +250,7 @@ impl Followed {
     }
 }
 
-/// Releases the claim when `work` completes, or after [`CHECK_TURN`].
+/// Releases the claim, which is this cluster's permit to run its check, when `work` completes, or after [`CHECK_TURN`].
 async fn hold_for_a_turn<T: Send>(claim: Option<Claim>, work: impl Future<Output = T> + Send) -> T {
     // Another task keeps the claim, because a single poll of `work` can take minutes.
     let (_working, ended) = oneshot::channel::<()>();

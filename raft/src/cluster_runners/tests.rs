@@ -1,4 +1,8 @@
 //! Tests of the tasks of clusters on a single replica, with runners that report what happens to them.
+//!
+//! A *runner* is the controllers or the scheduler of one cluster, and its *index* is its in-memory view of that
+//! cluster. The runner of an idle cluster is dropped. After a start or an election, each cluster is loaded once to see
+//! whether work is left; this is its *check*.
 
 use futures::FutureExt;
 use futures::future::select;
@@ -11,7 +15,8 @@ use crate::replica::shares::runner_pools::CONTROLLER_THREADS;
 const DEADLINE: Duration = Duration::from_secs(30);
 const LEADER: LeaderId = LeaderId { term: 1, replica: ReplicaId(1) };
 
-/// A runner that reports its life to the test. Its index is the number of ConfigMaps. A Secret is a timed object.
+/// A runner that reports its life to the test. Its index is the number of ConfigMaps. A Secret stands for an object
+/// that needs work at a later time.
 struct Echo {
     cluster: String,
     inbox: RunnerInbox<&'static str>,
@@ -166,7 +171,7 @@ fn put(resource: &str, name: &str, bytes: usize) -> Op {
     Op::put(&Key::new("c", "", resource, "n", name).expect("valid"), vec![b'x'; bytes])
 }
 
-/// A follower keeps its index current, and acts on the same one when it leads, also after an error.
+/// A follower keeps its index current, and acts on the same index when it leads, also after an error.
 #[tokio::test]
 async fn the_index_outlives_leaderships() {
     let mut scene = Scene::start(vec![put("secrets", "timed", 1)]).await;
@@ -253,7 +258,7 @@ async fn an_election_does_not_wake_a_cluster_without_changes() {
 
         let _leading = scene.lead();
         yield_now().await;
-        // A runner that the election has woken would get its read done during this write to another cluster.
+        // If the election had woken the runner, its read would finish during this write to another cluster.
         scene.write(Op::put(&Key::new("other", "", "events", "n", "a").expect("valid"), "{}")).await;
         assert!(scene.log.is_empty(), "has an index: {has_index}");
 

@@ -32,8 +32,8 @@ use crate::disk::space::Space;
 
 pub(crate) type Instant = openraft::alias::InstantOf<TypeConfig>;
 
-/// After a leader has handed over because of its disk, no other one does for this long: at most one such election a
-/// minute.
+/// After a leader has handed over because of its disk, no other leader does for this long, so there is at most one such
+/// election a minute.
 const ONE_HANDOVER_IN: Duration = Duration::from_secs(60);
 /// Requests to take over that are sent within this time belong to the handover that was decided on.
 const HANDING_OVER: Duration = Duration::from_secs(2);
@@ -98,8 +98,9 @@ impl Disk {
         }
     }
 
-    /// Whether the election in which this replica has voted may still wait for disks. It then neither starts another one
-    /// nor grants a pre-vote: where a sync outlasts the election timeout, each election would end the one before.
+    /// Whether the election in which this replica has voted may still wait for disks. This replica then neither starts
+    /// another election nor grants a pre-vote: where a sync outlasts the election timeout, each election would abort
+    /// the previous one.
     pub(crate) fn is_voting(&self) -> bool {
         let seen = self.seen.lock();
         seen.voting_since.is_some() || seen.voting_until.is_some_and(|until| TypeConfig::now() < until)

@@ -169,8 +169,8 @@ pub trait SnapshotHome: Send + Sync + 'static {
         None
     }
 
-    /// Records the feature level that the state is about to reach, where an older release finds it before it reads the
-    /// state.
+    /// Records the feature level (the version of commands and formats) that the state is about to reach. It is stored
+    /// outside the state, so that an older release finds it before it reads the state.
     ///
     /// # Errors
     /// The level cannot be written.

@@ -20,9 +20,9 @@ use crate::disk::snapshot::SnapshotHome;
 /// Name of the limit in the error of a refused write.
 pub const DISK_RESERVE: &str = "DISK_RESERVE";
 
-/// Default size of the reserve. Three quarters of it hold a flush of all memtables, and a compaction of one table with
-/// the ten below it. On a small disk these three quarters are half of the disk, since a compaction may rewrite all
-/// data.
+/// Default size of the reserve. Three quarters of it are enough for RocksDB to flush all memtables, and to compact one
+/// table with the ten in the level below it. On a small disk these three quarters are half of the disk, since a
+/// compaction may rewrite all data.
 pub const DISK_RESERVE_BYTES: u64 = 1 << 30;
 
 /// How often free space is checked.
@@ -241,9 +241,9 @@ const fn for_deletions(reserve: u64) -> u64 {
     reserve / 4 * 3
 }
 
-/// Whether most operations of a transaction delete records of the tenant range, which holds the records outside any
-/// cluster. The deletion of a cluster is such a transaction: it also has to write a record that its data is still to be
-/// removed.
+/// Whether most operations of a transaction delete keys of the tenant range, which holds the objects outside any
+/// cluster. The deletion of a cluster is such a transaction: besides deleting, it has to write one key which says that
+/// the cluster's data is still to be removed.
 fn shrinks_tenant_range(txn: &Txn) -> bool {
     let deletes =
         txn.ops.iter().filter(|op| matches!(op.kind, Some(op::Kind::Delete(_))) && op.key().starts_with(&[0]));
@@ -262,8 +262,8 @@ fn only_updates(txn: &Txn, key: &[u8]) -> bool {
     })
 }
 
-/// Classifies free space with hysteresis: a limit lifts only once a sixteenth more than it is free, so that writes are
-/// not accepted and refused in turn.
+/// Classifies free space with hysteresis: a limit lifts only once the free space exceeds its threshold by a sixteenth,
+/// so that writes are not accepted and refused in turn.
 fn classify(before: Room, free: u64, reserve: u64) -> Room {
     let with_slack = |limit: u64| limit + limit / 16;
     let out = for_deletions(reserve);
@@ -307,7 +307,7 @@ mod tests {
         assert_eq!([0, 9].map(Room::from_code), [None, None]);
     }
 
-    /// A limit lifts later than it was reached.
+    /// A limit lifts only at more free space than that at which it took effect.
     #[test]
     fn limits_do_not_flap() {
         use Room::{Enough, Low, Out};
@@ -346,8 +346,9 @@ mod tests {
         }
     }
 
-    /// However fast large objects are created or changed, half of a small disk stays free for flushes and compactions:
-    /// the leader's own, or that of a follower, whose reports are two seconds old. Small updates go on to the end.
+    /// However fast large objects are created or changed, half of a small disk stays free for flushes and compactions.
+    /// This holds for the leader's own disk, and for that of a follower, whose reports are two seconds old. Small
+    /// updates are accepted throughout.
     #[test]
     fn fast_writes_stop_in_time() {
         const TOTAL: u64 = 200 << 20;

@@ -55,8 +55,8 @@ fn election_role(metrics: &Metrics) -> ElectionRole {
 /// openraft has stopped.
 pub(super) async fn campaign(raft: &Raft) -> bool {
     let vote = raft.metrics().borrow_watched().vote;
-    // openraft keeps a lease of its own, as long as the longest lease here. A transfer of leadership to no replica ends
-    // it.
+    // openraft keeps a leader lease of its own, which is configured to the longest lease that this crate uses.
+    // Announcing a transfer of leadership to an id that no replica has ends openraft's lease.
     if vote.committed {
         let end_lease = TransferLeaderRequest::new(vote, NO_REPLICA, None);
         if raft.handle_transfer_leader(end_lease).await.is_err() {

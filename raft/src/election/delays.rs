@@ -1,5 +1,6 @@
 //! [`Delays`]: measures how late timers fire and heartbeats arrive on this host, and derives the lease and the election
-//! timeout from that. On a calm host both have their configured values.
+//! timeout from that. The *lease* is how long a leader may be silent before this replica votes for another. On a calm
+//! host, which has no such delays, both have their configured values.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -79,7 +80,8 @@ impl Delays {
     /// Records a delay.
     pub(crate) fn note(&self, late: Duration, now: Instant) {
         if late * COVERS <= self.shortest_lease() || late > SUSPENDED {
-            // Either the shortest lease covers this delay, or no lease should.
+            // A short delay is covered by the shortest lease already. A very long one is a suspension, which no lease
+            // should cover.
             return;
         }
 
@@ -102,7 +104,8 @@ impl Delays {
     }
 
     /// How long a leader may be silent at this time: several times the usual delay. On a busy host the lease backs off
-    /// exponentially, doubling for each recent short-lived leadership. On a calm host such leaders were really silent.
+    /// exponentially, doubling for each recent short-lived leadership. On a calm host it does not, because delays
+    /// cannot have ended those leaderships: the leaders were really silent.
     pub(crate) fn lease(&self, now: Instant) -> Duration {
         let mut seen = self.seen.lock();
         seen.forget_old(now);

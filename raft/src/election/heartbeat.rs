@@ -85,8 +85,9 @@ impl Heartbeats {
         let mut role = self.role.clone();
         let mut leads = None;
         let mut due = TypeConfig::now();
-        // How late the timer was. It is recorded as a delay only once a quorum is seen to follow still. If another
-        // replica leads by then, this process may have been suspended, which is no delay that a lease should cover.
+        // How late the timer was. Recorded delays lengthen the lease, so this one is recorded only once a quorum is
+        // seen to follow still. If another replica leads by then, this process may have been suspended, and no lease
+        // should cover a suspension.
         let mut late = Duration::ZERO;
 
         loop {

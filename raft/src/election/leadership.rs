@@ -144,7 +144,7 @@ pub(crate) async fn publish(
         };
         let new_metrics =
             async { if next == WakeOn::Any { metrics.changed().await.is_ok() } else { std::future::pending().await } };
-        // The mark changes with every apply; only a new term matters here.
+        // The applied position changes with every apply; only a new term matters here.
         let new_term = async {
             while next == WakeOn::Any && mark.changed().await.is_ok() {
                 if mark.borrow_and_update().term != term {

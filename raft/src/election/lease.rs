@@ -39,7 +39,7 @@ struct LeaseState {
     /// The leader's process has ended or it has transferred leadership, so the end of this leadership says nothing
     /// about delays.
     is_over: bool,
-    /// The last event that postpones an election: a vote given, an attempt, the start of this replica.
+    /// The time of the last event that postpones an election: this replica gave a vote, began an election, or started.
     postponed: Instant,
     /// Another replica has a more complete log and should start an election first.
     lacks_entries: bool,
@@ -210,7 +210,7 @@ impl Lease {
 
     pub(crate) fn resume_voting(&self) {
         self.state.lock().abstains = false;
-        // Replicas that have started together would otherwise stand at the same moment.
+        // Replicas that have started together would otherwise stand for election at the same moment.
         self.postpone_election();
         self.sooner.notify_one();
     }

@@ -1,10 +1,10 @@
 //! Elects a new leader without waiting for the lease when the leader's process has ended.
 //!
-//! A *reset* of the control connection means that the process at the other end may have ended, not that it is slow. If
-//! the leader's own connection is closed too and its host refuses a new one, the process has ended for certain: the
-//! lease ends, and the followers start an election at once. Otherwise they do so one after the other, in the order of
-//! their ids (their *rank*), and only if the leader stays silent for the shortest lease. Pre-vote makes a mistaken
-//! attempt harmless.
+//! The *control connection* carries votes and heartbeats. Its reset means that the process at the other end may have
+//! ended, not that it is slow. If the connection that the leader had opened is closed too and its host refuses a new
+//! one, the process has ended for certain: the lease ends, and the followers start an election at once. Otherwise they
+//! do so one after the other, in the order of their ids (their *rank*), and only if the leader stays silent for the
+//! shortest lease. Pre-vote makes a mistaken attempt harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,7 +98,8 @@ async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
             let due = *turn.get_or_insert_with(|| {
                 tracing::info!(leader, "the leader's process has ended");
                 peers.open_data_connections();
-                // Of two remaining voters, only one grants the other's pre-vote, so neither has to wait.
+                // Of two remaining voters, only one grants the other's pre-vote, so they cannot split the vote and
+                // neither has to wait.
                 if voters == 3 { now } else { now + measure_stagger(raft, peers) * rank }
             });
 

@@ -1,4 +1,4 @@
-//! [`Monitor`]: checks once a second that this replica reaches a leader, and keeps its [`Contact`] up to date.
+//! [`Monitor`]: checks once a second that this replica reaches a leader, and publishes the result as its [`Contact`].
 //!
 //! The check asks for a read index, as a linearizable read does; the answer is called a *confirmation*. Time is counted
 //! in steps of one second, so that a suspension of the process counts as a single step.
@@ -34,7 +34,7 @@ impl Backlog {
             *waited += time;
         }
 
-        // Of the overdue indexes, the newest decides.
+        // Of the indexes that have waited too long, only the newest is kept: once it is applied, so are the older ones.
         while self.0.get(1).is_some_and(|(_, waited)| *waited >= CONTACT_TIMEOUT) {
             self.0.pop_front();
         }

@@ -133,7 +133,8 @@ impl ProgressWatch {
                 stepped_down = None;
             }
 
-            // The count falls slowly, because a client pauses before it repeats a write that blocks the connection.
+            // The count of steps without forwarding falls only slowly: a client pauses before it repeats a write that
+            // blocks the connection, and that pause must not look like a recovery.
             unforwarded = if self.cannot_forward(&metrics) {
                 (unforwarded + 1).min(STEPS + 2)
             } else {

@@ -2,6 +2,8 @@
 //!
 //! The Raft thread applies small entries and asks for free space, so it hangs when the disk does. All other health
 //! checks run on that thread, and would keep their last result.
+//!
+//! Time is counted in *steps* of one second.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -116,7 +116,8 @@ impl Levels {
             return false;
         }
 
-        // A report may come from the member's previous process. Only what each member says now counts.
+        // A member's last periodic report may come from its previous process, which may have run another release. So
+        // each member is asked again.
         let _no_member_is_added = membership.turn().await;
         let asked = membership.members().into_iter().map(|id| async move {
             if id == self.id { Some(self.supported) } else { self.peers.feature_level(id).await }

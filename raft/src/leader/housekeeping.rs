@@ -1,6 +1,9 @@
 //! [`Housekeeping`]: the leader's cleanup of the state. It *expires* keys, *compacts* old history, *sweeps* the rows of
 //! dropped clusters, and finally *forgets* the marks that say that they were dropped. Each step is a bounded command in
 //! the log, proposed only when there is work.
+//!
+//! A cluster's *floor* is the revision up to which its history has been compacted. The *window* is the time for which
+//! history is kept. *Cluster time* is the clock that leaders stamp on log entries, by which keys expire.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -64,7 +67,8 @@ impl Housekeeping {
             match TypeConfig::timeout(Duration::from_millis(SAMPLE_EVERY_MS), elected).await {
                 Ok(Ok(Some(leader))) => self.lead(leader, &mut window, &mut marks, uptime_ms).await,
                 Ok(Err(_)) => return,
-                // A follower only takes samples. The leader removes what falls out of the window.
+                // A follower only samples which revision is current at which time. The leader uses such samples to
+                // remove the history that is older than the window.
                 Ok(Ok(None)) | Err(_) => {
                     drop(window.take_sample(uptime_ms(), self.applied.mark().revision, &self.written));
                 }
@@ -131,7 +135,7 @@ impl Housekeeping {
                 if !self.compact(cluster.clone(), floor).await {
                     return Ok(());
                 }
-                // The floor of a cluster that was dropped since it wrote this history never rises.
+                // If the cluster was dropped after it wrote this history, compacting does not raise its floor.
                 if self.applied.horizon().floor(&cluster) <= before {
                     break;
                 }

@@ -33,7 +33,7 @@ use crate::transport::reach::Reach;
 
 const LEFT_BEHIND: &str = "it does not keep up with the log";
 
-/// How long after a change of leader a half-finished change of the previous one is completed.
+/// How long a new leader waits before it completes a membership change that the previous leader left half done.
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 /// How long to wait for the next leader's first answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);

@@ -62,9 +62,10 @@ impl LogGuard {
         self.log.bounds().last.map(|last| log_id(last.term, last.index))
     }
 
-    /// Whether this replica's log is empty, as on a new replica. The initial membership is entry 0 on every replica. A
-    /// candidate that has applied more knows that a majority had stored it, and that a replica without any log may have
-    /// been part of that majority (Ongaro's dissertation, section 3.8).
+    /// Whether this replica's log is empty, as on a new replica, apart from the initial membership, which is entry 0 on
+    /// every replica. Such a replica must not vote for a candidate that has applied later entries: a majority had
+    /// stored these entries, and this replica may have been part of that majority before it lost its log (Ongaro's
+    /// dissertation, section 3.8).
     pub(crate) fn holds_nothing(&self) -> bool {
         self.last_log_id().is_none_or(|last| last.index == 0)
     }
@@ -78,9 +79,9 @@ impl LogGuard {
         last >= committed && !self.lease.abstains()
     }
 
-    /// Whether the entries that a peer has applied count against the log of this replica. They do not if the peer has a
-    /// conflict itself, or if its membership is from before this replica joined: a peer that was reverted so far may
-    /// have been the only voter then, and commits entries on its own.
+    /// Whether the entries that a peer has applied may be used to prove that this replica's log lacks entries. They may
+    /// not if the peer has a conflict itself, or if its membership is from before this replica joined: a peer that was
+    /// reverted so far may have been the only voter then, and commits entries on its own.
     fn is_evidence(&self, report: &PeerReport) -> bool {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.log_id().map(|id| id.index);
         let is_from_before = report.health.excluded_at.is_some_and(|index| Some(index) < membership);
@@ -198,7 +199,7 @@ impl LogGuard {
         }
     }
 
-    /// Makes the applied writes durable without the log, which a later start may set aside. They may be the only copy.
+    /// Makes the applied writes durable without the log, which a later start may stop using. They may be the only copy.
     fn flush_state(&self) -> Result<(), StoreError> {
         let (store, _) = self.applied.state();
         store.flush()

@@ -3,9 +3,10 @@
 //! log is covered with a snapshot.
 //!
 //! Other replicas rely on this replica's vote and on the entries that it has acknowledged. With both intact, it rejoins
-//! under its own id: a peer's applied state is committed, and a state ahead of the log could also result from a crash.
-//! This works without a leader: two replicas of three, one of them without a state, are a quorum again as soon as it
-//! has fetched one.
+//! under its own id. It is safe to take a peer's state, because that state holds only committed entries. The state may
+//! then be ahead of this replica's log, but that can also happen after an ordinary crash. This repair works without a
+//! leader: two replicas of three, one of them without a state, are a quorum again as soon as that replica has fetched
+//! the other's state.
 //!
 //! When it is unknown which entries this replica had acknowledged, a leader must first name the end of its log,
 //! confirmed by a quorum of the other replicas. Until this replica has a state that reaches that far, it takes no part
@@ -222,8 +223,9 @@ async fn fetch_state(
     Ok(position)
 }
 
-/// Adopts the leader's vote, as a heartbeat would make this replica do. In a reverted directory the stored vote is old
-/// too, and would let the replica vote twice in a term, or follow a leader that was replaced.
+/// Adopts the leader's vote, as a heartbeat would make this replica do. In a data directory that was reverted to an
+/// older copy, the stored vote is old too, and would let the replica vote twice in a term, or follow a leader that was
+/// replaced.
 async fn adopt_vote(log: &Arc<dyn LogEngine>, vote: Vote) -> Result<(), SnapshotFailed> {
     let own = log.vote().map(|bytes| codec::decode_vote(&bytes)).transpose().map_err(failed)?;
     let is_newer = vote.committed && own.is_none_or(|own| vote > own);

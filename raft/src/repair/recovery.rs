@@ -229,9 +229,10 @@ impl EpochName {
     /// The epoch that starts from `backup`. `number` is the wall-clock time in microseconds for a new epoch, or the
     /// known number of an existing one.
     ///
-    /// Such numbers only grow, and two restores of one backup get different ones. Used as a revision, the number is
-    /// higher than any that an older epoch can have assigned: that one started at its own microsecond, and would have
-    /// had to write once in every microsecond since. It stays below 2^53 until the year 2255.
+    /// Such numbers only grow, and two restores of one backup get different ones. The number also becomes the epoch's
+    /// first revision. It is higher than any revision that an older epoch can have assigned: the revisions of that
+    /// epoch started at its own time in microseconds, so it would have had to write once in every microsecond since.
+    /// The number stays below 2^53 until the year 2255.
     #[must_use]
     pub fn of(number: u64, backup: &Manifest) -> Self {
         Self { number, backup: fingerprint(backup) }

@@ -7,7 +7,7 @@ use crate::base::peer::PingReply;
 use crate::base::types::Metrics;
 
 /// Consecutive rounds of pings, one a second, before the replica accepts its removal: a new replica is reported as
-/// unknown until every peer has applied its admission.
+/// unknown until every peer has applied the membership change that adds it.
 const ROUNDS: u32 = 5;
 
 /// The log index of the newest committed membership, 0 for none, and whether `asker` is in it.

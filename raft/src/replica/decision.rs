@@ -17,7 +17,7 @@ pub enum Decision {
         /// The progress of each delete-range, in order.
         ranges: Vec<DeletedRange>,
     },
-    /// A compare failed, and nothing was changed.
+    /// A compare (a precondition on a key's revision) failed, and nothing was changed.
     Rejected {
         /// Index of the first compare that failed.
         compare: usize,

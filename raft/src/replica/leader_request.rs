@@ -36,8 +36,9 @@ impl Replica {
         request: &Q,
         deadline: Duration,
     ) -> Result<Q::Reply, AskError> {
-        // The future is boxed because it takes 8 KiB, and most callers, such as a request within its budget, never get
-        // here.
+        // The future is boxed because it takes 8 KiB, which would otherwise be part of every caller's future. Most
+        // callers never get here: an API request, for example, asks the leader only when this replica's part of the
+        // rate limit is used up.
         let reply = Box::pin(self.ask_leader(Q::SERVICE, encode(request), deadline)).await?;
         decode(&reply).map_err(|error| AskError::Failed(format!("malformed reply of service {}: {error}", Q::SERVICE)))
     }

@@ -1,4 +1,7 @@
 //! Tests that requests leave nothing in memory, whatever happens to their callers and to the leaders.
+//!
+//! Each process of a replica numbers its writes within a *session*. The state keeps the outcome of each write until a
+//! later write of the session acknowledges it.
 
 use std::net::TcpListener;
 

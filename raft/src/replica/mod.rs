@@ -7,6 +7,9 @@
 //! - [`leader_request`] and [`while_leading`]: services and work that run on the leader.
 //!
 //! The other files are tests that need the internals of a whole replica.
+//!
+//! A *leadership* is the period in which one replica leads in one term. A *fenced* write is appended only under the
+//! leadership that it names. A replica has *contact* while a leader with a majority answers it.
 
 pub(crate) mod admin;
 mod alarms;
@@ -89,7 +92,7 @@ pub use options::Options;
 
 /// Added to a transaction's expiry: the clocks of proposer and leader may differ by a message's delay.
 const EXPIRY_MARGIN_MS: u64 = 500;
-/// Deadline of a controller's fenced write; the log still decides its outcome.
+/// Deadline of a controller's fenced write. Even after it, the outcome is determined from the log.
 const LOCAL_DEADLINE: Duration = Duration::from_secs(10);
 /// A leader that has sent a message within this time counts as working.
 const LED_WITHIN: Duration = Duration::from_millis(500);
@@ -268,7 +271,7 @@ impl Replica {
             let session = session.wait_for(Option::is_some).await.map_err(|_| ProposeError::Stopped)?;
             (*session).ok_or(ProposeError::NotApplied)
         };
-        // Nothing is sent before the session is registered.
+        // Nothing is sent before the log has registered this process's session, within which its requests are numbered.
         let registered = TypeConfig::timeout(deadline, self.unless_stopped(registered)).await;
         let session = registered.map_err(|_| ProposeError::NotApplied)?.ok_or(ProposeError::Stopped)??;
 
@@ -422,7 +425,8 @@ impl Replica {
         self.inner.hub.watch(prefix, from)
     }
 
-    /// Watches every change after revision `from` to records of one resource that carry `tag` or have just lost it.
+    /// Watches every change after revision `from` to records of one resource that carry `tag` or have just lost it. A
+    /// tag is a value that the writer attaches to a record, to select it by.
     #[must_use]
     pub fn watch_tag(&self, resource: KeyPrefix, tag: Bytes, from: Revision) -> EventStream {
         self.inner.hub.watch_tag(resource, tag, from)
@@ -538,7 +542,7 @@ impl Replica {
         feature.is_active_at(self.feature_level())
     }
 
-    /// The feature level of the state that this replica has applied.
+    /// The feature level of the state that this replica has applied. It determines which features are active.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.inner.applied.mark().feature_level
@@ -597,7 +601,8 @@ impl Replica {
         self.inner.services.register(service, handler);
     }
 
-    /// The meter of this replica. The first call creates it, and starts to count the state.
+    /// The meter of this replica, which counts what each tenant stores. The first call creates it, and starts to count
+    /// the state.
     ///
     /// # Panics
     /// When an earlier call has created a meter of another type.

@@ -25,7 +25,8 @@ pub struct Options {
     pub event_ring_bytes: usize,
     /// How long history is kept for watches and old reads; at least 75 s.
     pub history_window: Duration,
-    /// Maximum size of the history. Above it, clusters with more than their share keep less, but still at least 75 s.
+    /// Maximum size of the history. Above it, the clusters that have more than their share of this size keep a shorter
+    /// history, but still at least 75 s.
     pub history_budget_bytes: u64,
     /// Size of the log kept for peers that were away.
     pub log_keep_bytes: u64,
@@ -37,12 +38,13 @@ pub struct Options {
     pub peers: BTreeMap<ReplicaId, String>,
     /// When no log write becomes durable for this long, the disk has stalled and the replica stops.
     pub disk_stalled: Duration,
-    /// Whether the replica checks its [contact](crate::Contact) with a majority. Otherwise it always counts as held.
+    /// Whether the replica checks that it has [contact](crate::Contact) with a majority. Otherwise it assumes that it
+    /// always has.
     pub checks_contact: bool,
     /// How fast and how often the state is scanned for damage.
     pub scan: ScanPace,
-    /// The highest feature level that the replica claims to support. Only tests set a lower one, to act as an earlier
-    /// release.
+    /// The highest feature level (version of the replicated commands and formats) that the replica claims to support.
+    /// Only tests set a lower one, to act as an earlier release.
     pub feature_level: u32,
     /// While this is set, the replica does not raise the feature level.
     pub level_hold: LevelHold,

@@ -1,5 +1,8 @@
 //! Tests over real connections that a replica accepts and sends data only to the authenticated peer, as client and as
 //! server.
+//!
+//! Every connection begins with the peer's *introduction*, which names its control plane, the epoch (which changes with
+//! each restore from a backup), itself, and the replica that it wants to reach.
 
 use std::collections::BTreeMap;
 use std::future::Future;

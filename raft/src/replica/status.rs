@@ -1,4 +1,8 @@
 //! [`Status`]: a consistent picture of a replica, read from Raft itself.
+//!
+//! A cluster's *floor* is the oldest revision that compaction has left readable. A *feature level* is a version of the
+//! commands and formats that replicas use; it is raised once all members support it. *Cluster time* is the clock that
+//! leaders stamp on log entries. A *scan* reads all stored data in the background to find damage.
 
 use openraft::{Instant as _, ServerState};
 use quilt_proto::ReplicaId;
@@ -162,7 +166,7 @@ pub struct History {
 /// The floor of one cluster.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Floor {
-    /// The cluster; empty for the tenant range.
+    /// The cluster; empty for the objects outside any cluster, such as tenants.
     pub cluster: String,
     /// The oldest revision at which the cluster can be read and from which it can be watched.
     pub revision: u64,

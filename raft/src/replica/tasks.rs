@@ -58,7 +58,7 @@ pub(super) struct Listening {
     pub(super) reset: mpsc::UnboundedReceiver<u64>,
 }
 
-/// Starts all tasks. The simulation's seeds depend on their order.
+/// Starts all tasks. Changing their order changes what each random seed of the simulation tests.
 pub(super) fn start(inner: &Inner, wiring: Wiring) {
     let Wiring { leadership, destination, transferred_term, delays, levels, written, audit, listening } = wiring;
     let Inner { options, raft, peers, applied, .. } = inner;
@@ -147,7 +147,8 @@ fn monitor_health(inner: &Inner) {
     }
 }
 
-/// Raises the feature level, finishes abandoned membership changes, and carries out new ones.
+/// Starts the tasks that raise the feature level (the version of commands and formats in use), finish abandoned
+/// membership changes, and carry out new ones.
 fn change_membership(inner: &Inner, levels: Arc<Levels>) {
     let membership = Arc::clone(&inner.membership);
     let proposer = Arc::clone(&inner.proposer);
@@ -242,7 +243,8 @@ fn stop_on_damage(inner: &Inner) {
     TypeConfig::spawn(async move {
         if let Some(reason) = wait_for_damage(&*snapshots, &*log, &stopper).await {
             stopper.stop(&reason);
-            // Otherwise peers would still get answers from that state, and rely on that log.
+            // Unless openraft stops too, peers would still get answers from the damaged state, and rely on the damaged
+            // log.
             if let Err(error) = raft.shutdown().await {
                 tracing::error!(%error, "cannot stop Raft after finding damaged data");
             }

@@ -1,5 +1,8 @@
 //! Tests that need a replica's internals: requests at the end of their session or their lifetime, a full disk, and log
 //! retention.
+//!
+//! A *session* is one process lifetime of a replica, within which it numbers its requests. *Cluster time* is the clock
+//! that leaders stamp on log entries.
 
 use quilt_proto::{Key, Op, RequestId, outcome};
 
@@ -99,7 +102,8 @@ async fn an_earlier_view_does_not_take_a_forgotten_cluster_for_an_empty_one() {
     let view = replica.own_view();
     assert!(view.get_cached(&key).expect("readable").is_some());
 
-    // The real deletion of a cluster also writes to the tenant range, where its entry in the directory is.
+    // The real deletion of a cluster also removes its entry in the directory of clusters, which is stored under the
+    // empty cluster name.
     write_into_cluster(&replica, "").await;
     for kind in [
         Kind::DropCluster(DropCluster { cluster: "gone".into() }),

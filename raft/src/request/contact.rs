@@ -11,8 +11,8 @@ use std::time::Duration;
 use crate::base::host::watch;
 use crate::base::settings::LEASE_MAX;
 
-/// Contact is lost after this long without a confirmation. This is the longest lease, so an election does not count as
-/// a loss.
+/// Contact is lost after this long without a confirmation. This equals the longest lease of a leader, so an election
+/// does not count as a loss.
 pub(crate) const CONTACT_TIMEOUT: Duration = LEASE_MAX;
 
 /// A timeout is waited for in this many steps, so that a suspension of the process counts as one of them. A step is also

@@ -67,7 +67,8 @@ pub(crate) async fn track(
                 members = Some(Arc::clone(&metrics.membership_config));
             }
 
-            // This replica counts as the leader only once its leadership is published.
+            // This replica counts as the leader only once it has applied all earlier entries and has announced that it
+            // leads.
             let leader = metrics.current_leader.filter(|leader| *leader != id || held.is_some());
             (metrics.vote.leader_id.term, leader)
         };

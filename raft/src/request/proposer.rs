@@ -4,6 +4,10 @@
 //! leadership under which it was stamped, so cluster time never goes back in the log and a former leader appends
 //! nothing.
 //!
+//! A *leadership* is the period in which one replica leads in one term. *Cluster time* is the clock that these stamps
+//! define; keys and requests expire by it. A *session* is one process lifetime of a replica, within which that replica
+//! numbers its requests.
+//!
 //! *Background* writes, such as Kubernetes Events, have a queue of their own that yields to all other writes.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
@@ -69,7 +73,7 @@ pub(crate) enum Refused {
 pub(crate) struct Shed {
     pub(crate) sequences: Vec<u64>,
     pub(crate) limit: &'static str,
-    /// Further requests, which the meter has refused because their tenant is over its budget.
+    /// Further requests, which were refused because their tenant is over its storage budget.
     pub(crate) over_budget: Vec<(u64, OverBudget)>,
 }
 
@@ -182,7 +186,7 @@ impl Proposer {
                 }
             };
 
-            // The disk is checked last, since it counts what it admits.
+            // The disk is checked last, since that check counts every request that passes it as bytes written.
             let limit = if queue.items.len() >= QUEUE_COMMANDS_MAX {
                 Some(QUEUE_COMMANDS)
             } else if queue.bytes + bytes > QUEUE_BYTES_MAX {

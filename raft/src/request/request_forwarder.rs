@@ -1,5 +1,6 @@
 //! [`RequestForwarder`]: forwards this replica's writes to the leader, and resends them until they are answered. It
-//! also registers the session in which they are numbered.
+//! also registers in the log the *session* in which they are numbered, which stands for one process lifetime of this
+//! replica.
 //!
 //! A request keeps its id however often it is sent; the state machine applies each id once.
 
@@ -51,7 +52,8 @@ pub(crate) struct RequestForwarder {
 impl RequestForwarder {
     pub(crate) async fn run(mut self) {
         let mut under_way = FuturesUnordered::new();
-        // The one call that registers the session or advances cluster time.
+        // The one call that registers the session, or asks the leader to stamp a new time into the log so that overdue
+        // requests expire.
         let mut reminder = FuturesUnordered::new();
         let mut generation = 0;
         let mut registered_at = None;
@@ -174,7 +176,7 @@ impl RequestForwarder {
     }
 }
 
-/// Hands a batch to this replica's own proposer, because this replica leads.
+/// Hands a batch to this replica's own proposer, which appends writes to the log, because this replica leads.
 fn send_here(
     id: u64,
     requests: &Requests,
@@ -227,7 +229,8 @@ fn to_request(
         request.trace_ids = batch.trace_ids.into_iter().map(String::from).collect();
         for (txn, fence) in batch.txns {
             match (fence, txn.request_id) {
-                // A fenced request is bound to this replica's leadership, so it is never sent to another leader.
+                // A request with a fence is valid only in the term in which this replica led when it was made, so it is
+                // never sent to another leader.
                 (Some(fence), Some(id)) if held != Some(fence) => requests.refused(id.session, id.sequence),
                 (Some(_), _) => {}
                 (None, _) => request.txns.push(Txn::clone(&txn)),

@@ -63,7 +63,7 @@ impl Services {
         drop(ended);
     }
 
-    /// Answers a request here, if this replica leads both before and after.
+    /// Answers a request here, if this replica leads both before and after the handler runs.
     pub(crate) async fn serve(&self, service: &str, body: Bytes) -> Served {
         let held = self.leadership.borrow().held();
         if held.is_none() {

@@ -1,6 +1,6 @@
-//! [`Admission`]: decides which peers a replica accepts. In its introduction a peer names its control plane, the epoch,
-//! itself and the replica that it wants to reach. All four must be right, and its certificate must name the replica
-//! that it claims to be.
+//! [`Admission`]: decides which peers a replica accepts. In its introduction a peer names its control plane, the epoch
+//! (which changes with each restore from a backup), itself and the replica that it wants to reach. All four must be
+//! right, and its certificate must name the replica that it claims to be.
 
 use quilt_proto::ReplicaId;
 

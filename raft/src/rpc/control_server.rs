@@ -1,5 +1,7 @@
 //! The server side of a control connection, which answers votes, heartbeats, read index requests and pings. One task
 //! reads requests and writes answers as they become ready.
+//!
+//! After each heartbeat, this replica votes for no other candidate for a time, its *lease*.
 
 use std::io;
 use std::sync::Arc;
@@ -279,8 +281,8 @@ fn build_report(service: &Service, peer: u64) -> PingReply {
     }
 }
 
-/// Converts openraft's answer and adds cluster time to it, since the candidate may have started after the last
-/// heartbeat.
+/// Converts openraft's answer and adds cluster time (the clock that leaders stamp on log entries) to it. Heartbeats
+/// carry that time too, but the candidate may have started after the last heartbeat.
 fn to_vote_reply(service: &Service, reply: &VoteResponse<TypeConfig>) -> VoteReply {
     VoteReply { cluster_time_ms: service.clock.certain_ms(), ..convert::vote_reply_out(reply) }
 }

@@ -5,9 +5,9 @@
 //! request counted as an answer to the later one, a leader that was replaced long ago would seem to be followed now. openraft
 //! avoids that by crediting the earliest of these requests, also when the later one was answered.
 //!
-//! This module holds back an answer while a later request is under way for which it could be mistaken: the answer to
-//! that request says the same and more. After passing on an answer, it sends no request until openraft has processed
-//! the answer.
+//! This module holds back an answer while a later request that ends at the same entry is under way. The answer to that
+//! later request replaces it, and also shows that the peer followed at the later time. After passing on an answer, the
+//! module sends no request until openraft has processed the answer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -111,8 +111,10 @@ impl Client {
     }
 
     fn vote_request(&self, rpc: &VoteRequest<TypeConfig>) -> crate::base::peer::VoteRequest {
-        // The target counts as known once this replica has applied any entry. A session of the target would show the
-        // same, but entries that the target acknowledged before it had a session count too.
+        // Once this replica has applied any entry, the request says so, and a target with an empty log then refuses its
+        // vote: it may have lost entries that it had acknowledged. It would not be enough to look for the target's
+        // session (the registration of its process in the log), because it may have acknowledged entries before it had
+        // one.
         convert::vote_request_out(rpc, self.applied.mark().index > 0)
     }
 

@@ -115,7 +115,8 @@ impl Pinger {
 
         let milestone = (reply.milestone_hash_high, reply.milestone_hash_low);
         hashes.report(peer, reply.milestone_index, milestone);
-        // Idle replicas are at the same entry, which need not be a milestone.
+        // Hashes are normally compared at fixed log indexes, the milestones. Idle replicas stay at the same entry,
+        // which need not be a milestone, so they are compared there too.
         if reply.applied_index == own.index {
             hashes.report(self.id, own.index, own.hash);
             hashes.report(peer, reply.applied_index, (reply.hash_high, reply.hash_low));

@@ -222,11 +222,12 @@ impl Data for Service {
                 return Err(Status::permission_denied("a replica registers only its own sessions"));
             }
             let open = RegisterSession { session: request.session, replica: from };
-            // The sender repeats this until it sees the session in its own log.
+            // A failure is ignored: the sender repeats this registration until it sees in its own log that its session,
+            // within which it numbers its requests, is registered.
             let _ = self.proposer.command(command::Kind::RegisterSession(open));
         }
         if request.advance_time {
-            // The sender repeats this too if it fails.
+            // The sender also repeats this request for a new time stamp in the log if it fails.
             let _ = self.proposer.advance_time();
         }
 

@@ -2,6 +2,9 @@
 //!
 //! The *horizon* says what can be read: the newest revision, each cluster's oldest readable revision (its *floor*), and
 //! the deleted clusters.
+//!
+//! A *milestone* is a log index, at fixed intervals, at which every replica records the hash of its state for
+//! comparison.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -29,7 +32,7 @@ pub(crate) struct Mark {
     pub(crate) term: u64,
     pub(crate) revision: Revision,
     pub(crate) cluster_time_ms: u64,
-    /// The feature level in force.
+    /// The feature level (the version of commands and formats) in force.
     pub(crate) feature_level: u32,
     /// Hash of all live rows, as two halves.
     pub(crate) hash: (u64, u64),

@@ -19,12 +19,12 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 /// Wall time may speed cluster time up by one part in twenty, and never slow it down.
 const SLEW_SHARE: u32 = 20;
 
-/// One step corrects for at most this much elapsed time. A leader that had been a follower for an hour would otherwise
-/// jump three minutes at once, and end everything with a shorter lifetime.
+/// One correction towards wall time covers at most this much elapsed time. A leader that had been a follower for an
+/// hour would otherwise jump three minutes at once, and expire everything with a shorter lifetime.
 const SLEW_OVER_MAX: Duration = Duration::from_secs(1);
 
-/// The leader's time is already old on arrival, by the network delay. A follower that is ahead by no more than this
-/// slows down only slightly, so that the fastest of the recent messages counts.
+/// The leader's time is already old on arrival, by the network delay. A follower whose clock is ahead of it by no more
+/// than this slows down only slightly, so that it stays close to the time in the least delayed of the recent messages.
 const NETWORK_DELAY: Duration = Duration::from_millis(50);
 /// Such a follower falls back by the time since the last heartbeat divided by this number.
 const SMALL_CORRECTION: u32 = 100;
@@ -295,7 +295,7 @@ mod tests {
         assert_eq!(clock.lead(began + hour * 2, 0), before);
     }
 
-    /// Stamps never go back, and an applied stamp that is ahead moves the clock there.
+    /// Stamps never go back, and an applied stamp that is ahead of the clock moves the clock forward to it.
     #[test]
     fn cluster_time_is_monotonic_and_follows_the_log() {
         let clock = Clock::new(1_000);

@@ -87,8 +87,8 @@ impl HashConsensus {
 mod tests {
     use super::*;
 
-    /// One replica of three that differs is named; two that differ while the third has not reported are a split; equal
-    /// hashes are neither.
+    /// One replica of three that differs is named as diverged. Two that differ while the third has not reported are a
+    /// difference without a majority. Equal hashes are neither.
     #[test]
     fn a_diverged_replica_is_named() {
         let hashes = HashConsensus::default();

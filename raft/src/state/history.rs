@@ -1,6 +1,7 @@
-//! Decides which history (the old versions of records) to remove: what is older than the configured window, and, when
-//! all history together exceeds the budget, the oldest part of clusters that hold more than their share. The result is
-//! a *floor* for each cluster, its oldest readable revision. [`crate::leader::housekeeping`] removes what is below it.
+//! Decides which history (the old versions of records) to remove: what is older than the configured time, the *window*,
+//! and, when all history together exceeds its size limit, the *budget*, the oldest part of clusters that hold more than
+//! their share of the budget. The result is a *floor* for each cluster, its oldest readable revision.
+//! [`crate::leader::housekeeping`] removes what is below it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,10 +1,10 @@
 //! The watch hub: every event of this replica, in order, shared by all watchers.
 //!
 //! One ring buffer holds the newest transactions, bounded by bytes. A watcher is a cursor into the ring, not a queue,
-//! so a
-//! slow watcher costs nothing; one that the ring has overtaken reads history from the state until it has caught up.
-//! Watchers are woken by prefix (cluster, resource, namespace or exact key), or by a tag on the records of a resource.
-//! The hub knows keys, revisions and opaque tags, but no kinds.
+//! so a slow watcher costs nothing; one that the ring has overtaken reads history from the state until it has caught
+//! up. Watchers are woken by prefix (cluster, resource, namespace or exact key), or by a *tag*, a value that the writer
+//! has attached to records of a resource. The watchers with the same filter share a *slot*. The hub knows keys,
+//! revisions and opaque tags, but no kinds.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -409,7 +409,8 @@ impl EventStream {
         self.hub.ring.lock().head
     }
 
-    /// Refuses a start before the compaction floor even when the ring could still serve it: clients rely on the floor.
+    /// Refuses a start before the oldest revision that compaction has left, even when the ring could still serve it:
+    /// clients rely on that limit.
     fn check_start(&mut self) -> Result<(), WatchError> {
         if self.start_checked {
             return Ok(());

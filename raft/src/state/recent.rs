@@ -15,7 +15,8 @@ const RECORDS_MAX: usize = 2_048;
 const RECORD_BYTES_MAX: usize = 4 << 10;
 /// Parts of a key that name its resource: cluster, group and resource.
 const RESOURCE_PARTS: usize = 3;
-/// The most spans of one resource. If there are more, the oldest two are merged.
+/// The most *spans* (ranges of revisions that contain writes) of one resource. If there are more, the oldest two are
+/// merged.
 pub(crate) const SPANS_MAX: usize = 16;
 /// A write that follows the last one of its resource by at most this many revisions extends its span.
 const SPAN_GAP_MAX: u64 = 32;
@@ -95,8 +96,8 @@ impl Recent {
         self.records.write().clear();
     }
 
-    /// Forgets the records of clusters whose rows have been swept away. A sweep has no events, so the records would
-    /// still count as unchanged.
+    /// Forgets the cached records of deleted clusters whose rows have been removed from the store. That removal has no
+    /// events, so the records would still count as unchanged.
     pub(crate) fn forget_records(&self, clusters: &[String]) {
         self.records.write().retain(|key, _| clusters.iter().all(|cluster| cluster != key.cluster()));
     }

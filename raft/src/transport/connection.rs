@@ -1,5 +1,8 @@
 //! [`Connection`]: the three connections to one peer, for control, data and snapshots, and what the peer has reported
 //! and acknowledged on them. Each connection stays open and is reopened when lost.
+//!
+//! The *control* connection carries votes, heartbeats and pings, and the *data* connection the log and forwarded
+//! writes. An *epoch* of the control plane begins with each restore from a backup.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -95,7 +98,7 @@ pub(crate) struct Connection {
     last_received: Mutex<Option<Instant>>,
     /// The peer's last report.
     report: Mutex<Option<PeerReport>>,
-    /// The peer's promise to this replica as leader.
+    /// The peer's promise to this replica, as its leader, not to vote for another replica for a while.
     promise: Mutex<Option<Promise>>,
     /// The term and last index that the peer has acknowledged to this replica as leader.
     acknowledged: Mutex<(u64, u64)>,
@@ -122,7 +125,7 @@ pub(crate) struct PeerReport {
     pub(crate) room: Option<Room>,
     /// The bytes that may still be written to the peer's disk; `None` from an earlier release.
     pub(crate) spare_bytes: Option<u64>,
-    /// The highest feature level that the peer supports.
+    /// The highest feature level (version of commands and formats) that the peer supports.
     pub(crate) feature_level: u32,
     /// The members to which the peer cannot open a connection.
     pub(crate) undialable: Vec<u64>,
@@ -251,7 +254,8 @@ impl Connection {
             self.has_lost_log.store(false, Ordering::Relaxed);
         }
 
-        // Index 0 is also that of the first membership, which has no other members if the peer has started alone.
+        // Index 0 usually means that the peer has no membership. But the first membership has that index too, and it
+        // excludes this replica if the peer has started alone.
         let has_membership = reply.membership_index > 0 || reply.is_only_member;
         let health = PeerHealth {
             is_out_of_service: reply.is_out_of_service,
@@ -312,8 +316,8 @@ impl Connection {
         let mut known = self.acknowledged.lock();
         if (term, index) > *known {
             *known = (term, index);
-            // Under steady writes the peer's reports never show the repair, because it applies an entry only after it
-            // has acknowledged the next.
+            // An acknowledgement shows that a peer that had lost its log is repaired. Under steady writes the peer's
+            // reports never show the repair, because it applies an entry only after it has acknowledged the next.
             self.has_lost_log.store(false, Ordering::Relaxed);
         }
     }

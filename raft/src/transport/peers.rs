@@ -1,5 +1,9 @@
 //! [`Peers`]: this replica's connections to all other members, the requests that it sends to the leader, and what it
 //! knows about each peer.
+//!
+//! The *control* connection to a peer carries votes, heartbeats and pings, and the *data* connection the log and
+//! forwarded writes. A peer's *report* is its answer to a ping. A follower answers a heartbeat with a *promise* not to
+//! vote for another replica for some time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -126,7 +130,7 @@ impl Peers {
         self.report(id)
     }
 
-    /// Asks a member for the highest feature level that it supports.
+    /// Asks a member for the highest feature level (version of commands and formats) that it supports.
     pub(crate) async fn feature_level(&self, id: u64) -> Option<u32> {
         Some(self.ask_report(id).await?.feature_level)
     }

@@ -26,7 +26,8 @@ pub struct Probe<'a> {
     pub identity: PeerIdentity,
 }
 
-/// Returns the replicas that answer at their peer addresses as members of this control plane and epoch.
+/// Returns the replicas that answer at their peer addresses as members of this control plane, in the same epoch. Each
+/// restore from a backup begins a new epoch.
 ///
 /// # Errors
 /// The identity is invalid.

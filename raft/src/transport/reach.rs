@@ -17,7 +17,8 @@ use crate::disk::space::Room;
 use crate::transport::Peers;
 use crate::transport::liveness::matched_index;
 
-/// A link counts as broken after this many rounds of pings in a row. A peer that has just started is dialled sooner.
+/// A link counts as broken after this many rounds of pings in a row in which it could not be opened. The link to a peer
+/// that has just started is opened in less time.
 pub(crate) const ROUNDS_BROKEN: u32 = 4;
 
 /// A voter that reaches a majority. The greatest is the best leader.

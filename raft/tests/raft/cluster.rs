@@ -443,7 +443,7 @@ async fn a_replica_that_lost_its_log_does_not_vote() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
 
-    // A write through each replica shows the others that it has worked before; being ready is not enough.
+    // A write through each replica records in the log that the replica has taken part; being ready is not enough.
     for id in cluster.ids() {
         last_revision(cluster.get(id).propose(create(&format!("before-{id}")), DEADLINE).await.expect("applied"));
     }

@@ -1,5 +1,8 @@
 //! Tests of replicas whose data is damaged on disk, while they are down and while they run. Damaged data is never
 //! served, the other replicas continue, and the replica returns under its own id with a peer's state.
+//!
+//! A replica keeps its applied *state* and its Raft *log* in RocksDB, whose files are *tables*. Its *scan* reads all of
+//! them in the background, and compares the state with a hash that is maintained as entries are applied.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -310,8 +313,8 @@ async fn lost_log_entries_are_replaced_by_a_peers_state_without_a_leader() {
 }
 
 /// The write-ahead log of a replica is damaged, so it is unknown which entries it had acknowledged. It takes no part in
-/// Raft as long as a quorum may rely on them. Once a leader has named the index it must reach, it fetches a state from
-/// there and is a voter again.
+/// Raft as long as a quorum may rely on them. Once a leader has named the index it must reach, it fetches a state that
+/// reaches that index, and is a voter again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_whose_end_is_lost_waits_for_a_leader() {
     let (mut cluster, leader, followers) = filled(20).await;

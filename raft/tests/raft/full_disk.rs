@@ -97,7 +97,7 @@ async fn wait_for_refusals(replica: &Replica, are_refused: bool) {
     }
 }
 
-/// A learner whose disk is full gets no vote, so the others go on creating objects.
+/// A learner whose disk is full is not promoted to voter, so the others go on creating objects.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_with_a_full_disk_gets_no_vote() {
     let cluster = Cluster::start(3).await;

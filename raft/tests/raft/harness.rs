@@ -119,7 +119,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a control plane of a release that supports this feature level.
+    /// Starts a control plane of a release that supports this feature level (version of commands and formats).
     pub(crate) async fn start_supporting(size: u64, feature_level: u32) -> Self {
         let mut cluster = Self::uninitialized(0, Timing::relaxed()).await;
         for _ in 0..size {
@@ -190,7 +190,8 @@ impl Cluster {
 
         async move {
             let home = open_home(&data, id).await;
-            // The replica scans all the time, so that everything applied is compared with its hash.
+            // The replica scans its stored rows all the time, so that they are always compared with the state hash that
+            // it maintains.
             let scan = ScanPace {
                 page_bytes: 64 << 10,
                 page_pause: Duration::from_millis(2),

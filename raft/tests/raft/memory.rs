@@ -107,7 +107,8 @@ async fn concurrent_writers_have_one_winner_each() {
     assert_eq!(revisions.len(), 50);
 }
 
-/// A write fenced to the current leadership is applied; one fenced to another is refused.
+/// A write that is *fenced* to the current leadership, which means valid only in this leader's term, is applied; one
+/// fenced to another is refused.
 #[tokio::test]
 async fn local_proposals_are_fenced() {
     let replica = Replica::memory(ReplicaId(1)).await;
@@ -159,8 +160,8 @@ async fn dropping_a_cluster_takes_effect_at_once() {
     assert_eq!(kept.next().await.expect("open").events.len(), 1);
 }
 
-/// Status and views report the compaction floors, overall and per cluster. A read at the floor works, and one before it
-/// fails.
+/// Status and views report the compaction floors (the oldest readable revisions), overall and per cluster. A read at
+/// the floor works, and one before it fails.
 #[tokio::test]
 async fn the_compaction_floor_is_reported() {
     let replica = Replica::memory(ReplicaId(1)).await;

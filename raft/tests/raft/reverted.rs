@@ -69,7 +69,7 @@ async fn a_reverted_replica_remembers_it_until_it_is_repaired() {
     let reason = cluster.stopped(victim).await;
     assert!(reason.contains("its data directory was reverted"), "{reason}");
 
-    // The only replica that knew is gone.
+    // This stops the only peer that knows what the reverted replica had acknowledged.
     cluster.shut_down(leader).await;
     cluster.restart(absent).await;
     let starting = cluster.begin_restart(victim);
@@ -130,7 +130,8 @@ async fn lost_writes_are_a_lasting_alarm_and_are_kept() {
         cluster.shut_down(leader).await;
         assert_eq!(quilt_storage::check(&cluster.data(leader)).expect("readable").remedy, Remedy::ChooseHistory);
 
-        // The repair of a log would replace the state.
+        // This marker normally makes the next start repair the log. That must not happen here, since the repair would
+        // replace the state.
         std::fs::write(cluster.data(leader).join("log/REVERTED"), "by a test").expect("written");
         let refused = cluster.try_restart(leader).await;
         assert!(matches!(refused, Err(OpenError::Conflict { .. })), "{refused:?}");

@@ -34,8 +34,8 @@ async fn write_beside(cluster: &Cluster, avoid: u64, lasts: Duration, until_led_
 }
 
 /// A leader whose disk becomes slow transfers leadership to a replica with a fast disk, within seconds and with one
-/// election. It stays there, even after the slow disk has recovered, and writes through the other replicas continue all
-/// the time. The others report the slow disk.
+/// election. Leadership stays there, even after the slow disk has recovered, and writes through the other replicas
+/// continue all the time. The others report the slow disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_slow_disk_hands_over() {
     let cluster = Cluster::start_with(3, Timing::relaxed()).await;
@@ -112,7 +112,8 @@ async fn replace_leader_beside_slow_disks(slow: usize) {
     cluster.get(leader).propose(create("before"), DEADLINE).await.expect("written");
     cluster.same_state().await;
 
-    // The lower id stands first, so with one slow disk a fast candidate needs a slow voter.
+    // The follower with the lower id starts the election. The higher ids get the slow disks first, so with one slow
+    // disk the candidate is fast and needs the vote of a slow replica.
     let others: Vec<u64> = cluster.ids().into_iter().rev().filter(|id| *id != leader).collect();
     others[..slow].iter().for_each(|id| cluster.throttle(*id).set(Duration::from_millis(1_100)));
 

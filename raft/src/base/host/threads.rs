@@ -1,10 +1,10 @@
 //! [`Threads`]: a replica's own threads, separate from its caller's.
 //!
 //! One thread runs Raft only: `RaftCore`, votes, heartbeats, the read index, and the log on its way to and from peers.
-//! Nothing slow may run there, or a busy replica looks like a dead one. A write passes through that thread from end to
-//! end, so each step finds the next one there and wakes no other thread. Heartbeats, 17 a second, stay there too, so an
-//! idle replica wakes no second thread. Snapshots are transferred on a thread of their own, a large apply runs on a
-//! blocking one, and the log writer has its own ([decision 14](../../../../docs/decisions)).
+//! Nothing slow may run there, or a busy replica looks like a dead one. All steps of a write run on that thread, so no
+//! step has to wake another thread. Heartbeats, 17 a second, stay there too, so an idle replica wakes no second thread.
+//! Snapshots are transferred on a thread of their own, a large apply runs on a blocking one, and the log writer has its
+//! own ([decision 14](../../../../docs/decisions)).
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The pools that limit each tenant's share of a replica, and the *holder*, a tenant or the operators, that a piece of
-//! work counts against.
+//! The *pools* of a replica, which are limited resources of which each tenant may use only a share, and the *holder*, a
+//! tenant or the operators, that a piece of work counts against.
 
 #[cfg(not(simulated))]
 pub(crate) mod runner_pools;

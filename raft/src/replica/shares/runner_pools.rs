@@ -1,4 +1,7 @@
 //! [`RunnerPools`]: how tenants share the time of the controllers and the scheduler, however many clusters each has.
+//!
+//! A *pool* is a limited resource that tenants share, and a *claim* is the part of it that some work has taken. After
+//! an election, each cluster is loaded once to see whether work is left; this is its *check*.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -82,11 +85,11 @@ impl RunnerPools {
         }
     }
 
-    /// Runs one poll. A tenant can make one reconcile take minutes, so the tasks of other tenants go to another thread
-    /// meanwhile.
+    /// Runs one poll. A tenant can make one reconcile take minutes, so the tasks of other tenants are moved to another
+    /// thread meanwhile.
     ///
-    /// While there is only one tenant, that cost is saved. The runtime must therefore have one thread more than a
-    /// tenant can use, for the next tenant.
+    /// While there is only one tenant, the tasks are not moved, to save that cost. The runtime must therefore have one
+    /// thread more than a tenant can use, for the next tenant.
     fn run_step<T>(&self, step: impl FnOnce() -> T) -> T {
         let is_shared = self.has_several_tenants.load(Ordering::Relaxed);
         if is_shared && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {

@@ -1,5 +1,5 @@
-//! Tests that four greedy tenants, which take all that they can get of the pools for reads and writes, leave room for
-//! the others.
+//! Tests that four greedy tenants, which take all that they can get of a replica's limited capacity (its *pools*) for
+//! reads and writes, leave room for other tenants.
 
 use std::pin::Pin;
 use std::sync::{Arc, mpsc};
@@ -21,7 +21,8 @@ const DEADLINE: Duration = Duration::from_secs(60);
 const GREEDY: [&str; 4] = ["a", "b", "c", "d"];
 static VALUE: [u8; 1 << 20] = [0; 1 << 20];
 
-/// A meter that finds a cluster's tenant by its name: the cluster `a-1` belongs to the tenant `a`.
+/// A meter (which attributes stored data to tenants) that finds a cluster's tenant by its name: the cluster `a-1`
+/// belongs to the tenant `a`.
 #[derive(Default)]
 struct TenantsByName;
 

@@ -1,4 +1,6 @@
-//! A meter knows exactly the versions that are stored, however the scan and apply take turns.
+//! Tests that a *meter*, which counts what each tenant stores, knows exactly the stored versions of all records. It
+//! learns of existing versions from a scan of the state, and of new ones when log entries are applied; the two may
+//! interleave in any order.
 
 use std::collections::BTreeMap;
 

@@ -389,8 +389,8 @@ impl View {
         if now.dropped.contains(cluster) {
             return Err(ReadError::Dropped);
         }
-        // A cluster whose rows are all swept away has no floor. It must not seem empty at a revision at which it had
-        // objects.
+        // Once a deleted cluster's rows are all removed, it has no floor. It must not seem empty at a revision at which
+        // it had objects.
         if oldest < now.forgotten_upto && !now.floors.contains_key(cluster) {
             let swept = store.get(Family::Meta, &row::swept(cluster)).map_err(|error| translate(error.into()))?;
             if swept.is_some() {

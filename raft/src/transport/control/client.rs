@@ -1,5 +1,5 @@
-//! The client side of a control connection. It connects at once, reconnects whenever the connection is lost, and is
-//! shared by all callers.
+//! The client side of a control connection, which carries votes, heartbeats and pings between two replicas. It connects
+//! at once, reconnects whenever the connection is lost, and is shared by all callers.
 
 use std::collections::HashMap;
 use std::io;
@@ -170,7 +170,8 @@ async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>, is_
                 session.send_replace(None);
                 tracing::info!(peer = dial.hello.to, %why, "control connection closed");
 
-                // A read or a write may be the first to find the end. Silence says nothing about the peer's process.
+                // A read or a write may be the first to find that the peer has closed the connection. A timeout is not
+                // reported, because silence does not show that the peer's process has ended.
                 if why.kind() != io::ErrorKind::TimedOut {
                     // The receiver is dropped when this replica stops.
                     let _ = dial.resets.send(dial.hello.to);
@@ -207,7 +208,8 @@ pub(crate) async fn introduce(mut stream: PeerStream, hello: &Hello) -> io::Resu
     stream.write_all(&hello_frame).await?;
     stream.flush().await?;
 
-    // No request is sent before the welcome, so no other frame can follow it that this reader would swallow.
+    // No request is sent before the peer has accepted the introduction, so no other frame can follow the acceptance
+    // that this reader would swallow.
     match Reader::new(&mut stream).next().await?.body {
         Some(Body::Welcome(welcome)) if welcome.refused.is_empty() => Ok(stream),
         Some(Body::Welcome(welcome)) => Err(io::Error::new(io::ErrorKind::PermissionDenied, welcome.refused)),

@@ -1,4 +1,5 @@
-//! Frames of the control connection: a length of four bytes in big-endian order, then one message.
+//! Frames of the control connection, which carries votes, heartbeats and pings between replicas: a length of four bytes
+//! in big-endian order, then one message.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! [`PeerStream`]: a control connection that knows its peer.
+//! [`PeerStream`]: a simulated connection for votes, heartbeats and pings, which knows its peer.
 
 use std::io;
 use std::pin::Pin;

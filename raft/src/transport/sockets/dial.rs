@@ -1,4 +1,5 @@
-//! Opens the control, data and snapshot connections to peers, over TCP and TLS.
+//! Opens the three connections to a peer, over TCP and TLS: for control (votes, heartbeats and pings), for data (the
+//! log and forwarded writes), and for snapshots.
 
 use std::io;
 use std::sync::Arc;

@@ -24,7 +24,8 @@ pub(crate) struct PeerId(pub(crate) u64);
 pub(crate) struct PeerStream {
     stream: TlsStream<TcpStream>,
     peer: PeerId,
-    /// The link on which arriving bytes are counted. Set only on the accepting side of a data connection.
+    /// The link on which arriving bytes are counted. Set only on the accepting side of a data connection, which carries
+    /// the log and forwarded writes.
     counted_on: Option<Arc<Link>>,
     /// The timer that ends a silent connection. Set only on the dialling side of a data connection.
     silence: Option<SilenceTimer>,

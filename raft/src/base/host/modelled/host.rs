@@ -47,7 +47,8 @@ struct HostState {
     tasks: Mutex<Tasks>,
 }
 
-/// The thread that a task would run on. Only the watchdog's thread keeps running while the disk hangs.
+/// The thread that a task would run on. Only the thread of the watchdog, which detects a stuck replica, keeps running
+/// while the disk hangs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Thread {
     Any,

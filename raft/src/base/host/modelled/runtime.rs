@@ -109,7 +109,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn is_panic(_: &Ended) -> bool {
-        // The world has already recorded any panic as a violation.
+        // The simulation has already recorded any panic as a failure of the run.
         false
     }
 
