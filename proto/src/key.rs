@@ -23,7 +23,8 @@ pub enum KeyError {
         /// Length the key would have.
         bytes: usize,
     },
-    /// The bytes are not an encoded key. Apply stores this text in outcomes, which are hashed: it must never change.
+    /// The bytes are not an encoded key. The state machine stores this error's text in the outcomes of transactions,
+    /// which replicas hash and compare, so the text must never change.
     #[error("bytes are not a key of five closed parts")]
     Malformed,
 }

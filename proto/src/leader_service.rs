@@ -3,6 +3,8 @@
 //!
 //! Replicas of two releases exchange them during a rolling upgrade. They travel as JSON, so a field may be added with a
 //! default, and none may be renamed or removed.
+//!
+//! *Cluster time* is the clock that Raft leaders stamp on log entries, and that all replicas share.
 
 use std::collections::BTreeMap;
 
@@ -232,7 +234,7 @@ pub struct BudgetGrant {
     /// Whether the replica should wait: nothing is left, but other replicas may give back a part of their grants.
     #[serde(default)]
     pub wait: bool,
-    /// Whether the replica has to give back what it holds, because little is left.
+    /// Whether the replica has to give back the unused rest of its grant, because little is left.
     #[serde(default)]
     pub give_back: bool,
 }

@@ -5,7 +5,8 @@ use std::fmt;
 /// Position of one object change in the history of the whole control plane.
 ///
 /// Revisions strictly increase, are never reused, and stay below 2^53 so that JSON readers represent them exactly. Zero
-/// means "before the first change" and, in a compare, "absent". A revision is not a Raft log index.
+/// means "before the first change" and, in a transaction's precondition on a key, "absent". A revision is not a Raft
+/// log index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(u64);
 
