@@ -39,7 +39,7 @@ pub enum Exceeded {
 
 /// Measures the work of one request.
 pub trait Meter: Send + Sync {
-    /// Returns the holder against which pools count the request.
+    /// Returns the holder (usually the tenant) against whose share of the replica's resources the request counts.
     fn holder(&self) -> Holder;
 
     /// Checks that the request is within its allowance, even if it allocates `bytes_ahead` more.

@@ -1,8 +1,8 @@
-//! [`Ledger`] records how much of a pool each holder (usually a tenant) has, and decides whether a holder may have
-//! more.
+//! [`Ledger`] records how much of a pool (a limited resource, such as memory) each holder (usually a tenant) has, and
+//! decides whether a holder may have more.
 //!
-//! Each holder has a guaranteed *share*. Beyond that it *borrows* from the pool's *common part*. Operators and
-//! heartbeats may also use one half each of the *reserve*.
+//! Each holder has a guaranteed *share*. Beyond that it *borrows* from the pool's *common part*. Operators and the
+//! heartbeats of nodes may also use one half each of the *reserve*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -120,7 +120,8 @@ impl Ledger {
             }
         }
 
-        // An overdraft of the common part takes nothing from the shares of other holders.
+        // Holders can exceed the common part, when memory that is already in use is counted afterwards. That excess
+        // takes nothing from the shares of other holders.
         let used = self.within_shares + self.borrowed.min(common);
         if used + amount + reserve > total || awaited == Some(Lack::Total) {
             return Some(Lack::Total);

@@ -4,6 +4,8 @@
 //! A *holder* is a tenant, the operators, or all anonymous clients. A holder takes a [`Claim`] on a part of the pool,
 //! and returns that part by dropping the claim. The pool's ledger decides whether there is room, and its queue orders
 //! the requests that wait.
+//!
+//! Each holder has a guaranteed *share* of the pool. Beyond that it *borrows* from the pool's *common part*.
 
 mod ledger;
 mod queue;
@@ -92,9 +94,9 @@ impl Pools {
         self.register(Pool::new(spec))
     }
 
-    /// Creates a listed pool for a resource of which each tenant that borrows also causes a use that the pool cannot
-    /// count. The amount that tenants hold beyond their shares counts twice, except for the tenant with most. So a
-    /// single tenant still gets the whole common part.
+    /// Creates a pool like `open`, but with headroom. It is for a resource of which each borrowing tenant also uses an
+    /// amount that the pool cannot measure. To leave room for that, what tenants hold beyond their shares counts twice,
+    /// except for the tenant that borrows most. So a single tenant still gets the whole common part.
     pub fn open_with_headroom(&self, spec: PoolSpec) -> Arc<Pool> {
         self.register(Pool::with_lending(spec, Lending::WithHeadroom))
     }

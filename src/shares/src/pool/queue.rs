@@ -1,6 +1,6 @@
-//! [`Queue`] orders the requests that wait for a part of a pool. The holder (usually a tenant) that has least of the
-//! pool is served next (max-min fairness). Holders that have the same amount take turns, however many requests each
-//! has.
+//! [`Queue`] orders the requests that wait for a part of a pool, which is a limited resource such as memory. The holder
+//! (usually a tenant) that has least of the pool is served next (max-min fairness). Holders that have the same amount
+//! take turns, however many requests each has.
 
 use std::collections::BTreeMap;
 use std::task::Waker;

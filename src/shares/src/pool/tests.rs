@@ -1,4 +1,5 @@
-//! Tests how a pool is divided among tenants, and the order in which it serves waiting requests.
+//! Tests how a pool (a limited resource, such as memory) is divided among tenants, and the order in which it serves
+//! waiting requests. Each tenant has a guaranteed *share* of the pool.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -132,7 +133,7 @@ fn a_timeout_is_a_refusal() {
 }
 
 proptest! {
-    /// Four tenants take, wait, give up and return in any order.
+    /// Four tenants take units, wait for units, stop waiting and return units, in any order.
     #[test]
     fn no_tenant_keeps_another_from_its_share(
         steps in prop::collection::vec((0..5_u8, 0..4_u8, any::<bool>(), 1..60_usize), 0..80),
