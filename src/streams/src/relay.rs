@@ -24,8 +24,9 @@ pub async fn relay(
     let delivered = Progress::default();
     let (downloading, downloaded) = watch::channel(());
 
-    // A client may leave a finished connection open, so the upload times out after the download has ended. Nodes close
-    // theirs, once their command has read its input.
+    // A client may leave a finished connection open, so the direction from the client times out after the direction
+    // from the node has ended. The reverse is not needed: a node closes its connection once its command has read its
+    // input.
     let upload = copy_direction(from_client, to_node, &delivered, || closed(downloaded.clone()), |_| ());
     let download = async {
         copy_direction(from_node, to_client, &delivered, pending, on_download).await;

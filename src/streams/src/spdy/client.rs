@@ -90,7 +90,7 @@ async fn exchange(
     }
 
     if !is_uploaded {
-        // A command may have to write before it reads on.
+        // Keep reading the output: a command may have to write before it reads more input.
         tokio::select! {
             _ = timeout(IDLE_TIMEOUT, upload) => {}
             _ = download => {}

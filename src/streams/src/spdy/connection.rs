@@ -262,8 +262,8 @@ async fn read(
             Ok(Ok(_)) => silence = Duration::ZERO,
             Ok(Err(error)) => return Err(error.into()),
             Err(_silence) if streams.replies.is_closed() => silence += PING_INTERVAL,
-            // A client pings only when nothing is on its way. A server that has closed its socket would answer with a
-            // reset, and discard the output that waits for a slow reader.
+            // A client pings only after silence, when no output is on its way. Otherwise a server that has closed its
+            // socket would answer the ping with a TCP reset, and discard the output that waits for a slow reader.
             Err(_silence) if streams.side == Side::Client => drop(streams.replies.try_send(Sent::Ping(1))),
             Err(_silence) => {}
         }

@@ -19,7 +19,8 @@ pub fn tunnel(io: impl AsyncRead + AsyncWrite) -> (DuplexStream, impl Future<Out
         let received = Progress::default();
         let receive = async {
             while let Some(message) = from_client.next(&received).await? {
-                // After the end of the inner stream the client may still have to read what was sent before.
+                // A failed write is ignored, and reading goes on: after the end of the inner stream, the client may
+                // still have to read what was sent before.
                 let _ended = to_inner.write_all(&message).await;
             }
             Ok(())
