@@ -75,8 +75,8 @@ pub(crate) fn check_yaml(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// The input is the number of a kind, then a body. A body without Kubernetes' envelope is wrapped in one, since wrong
-/// lengths in the envelope would stop most mutations early.
+/// The input is a number that selects a kind of object, then a body. A body without Kubernetes' envelope is wrapped in
+/// one, since wrong lengths in the envelope would stop most mutations early.
 pub(crate) fn check_protobuf(input: &[u8]) -> Option<()> {
     let (number, message) = input.split_first()?;
     let kind = &**registry().kinds().get(usize::from(*number))?;
