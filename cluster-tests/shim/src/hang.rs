@@ -17,7 +17,8 @@ fn is_set(switch: Word) -> bool {
     word(switch).is_some_and(|word| word.load(Ordering::Relaxed) != 0)
 }
 
-/// Blocks the thread for as long as the harness keeps this word set.
+/// Blocks the thread for as long as the harness keeps this word set in the control file that it shares with this
+/// library.
 pub(crate) fn wait_while(switch: Word) {
     if is_set(switch) {
         count(Word::CallsHung);
@@ -27,7 +28,8 @@ pub(crate) fn wait_while(switch: Word) {
     }
 }
 
-/// Blocks a sync while all syncs, or the flushes of the state, have to hang. A flush ends with the sync of its table.
+/// Blocks a sync while the harness demands that all syncs hang, or that the flushes of the replica's RocksDB state
+/// hang. A flush ends with the sync of its table file (`.sst`).
 pub(crate) fn hold_sync(descriptor: c_int) {
     wait_while(Word::SyncsHang);
     if is_set(Word::FlushesHang) && is_table_of_state(descriptor) {

@@ -42,7 +42,7 @@ pub(crate) enum Word {
     MonotonicSinceNs = 15,
     /// Readings of a wrong clock.
     ClockLies = 16,
-    /// Files without a slot. The harness then does not know everything that is durable.
+    /// Files that got no slot in the table of files. The harness does not know how much of them is durable.
     SlotsMissing = 17,
     /// Set by the harness: syncs report success without syncing.
     SyncsLie = 18,
@@ -56,7 +56,7 @@ pub(crate) enum Word {
     ReadsHang = 22,
     /// Set by the harness: syncs do not return.
     SyncsHang = 23,
-    /// Set by the harness: syncs of the state's tables do not return.
+    /// Set by the harness: syncs of the table files (`.sst`) of the replica's RocksDB state do not return.
     FlushesHang = 24,
     /// Calls that have hung.
     CallsHung = 25,

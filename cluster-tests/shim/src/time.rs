@@ -1,5 +1,6 @@
 //! Replaces the C library's clocks with the real time plus the offset and drift that the test harness has set. The
-//! harness changes several words at once under a sequence lock, and readers retry until the words are consistent.
+//! harness changes several words of a shared control file at once under a sequence lock, and readers retry until the
+//! words are consistent.
 
 use std::ffi::c_void;
 use std::sync::atomic::{AtomicU64, Ordering};
