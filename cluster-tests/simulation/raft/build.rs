@@ -1,4 +1,5 @@
-//! Compiles the peer service as `quilt-raft` does, and copies the sources of that crate with the planted bugs in them.
+//! Compiles the peer service as `quilt-raft` does, and copies the sources of that crate. It plants bugs in the copy, to
+//! test that the simulation catches them.
 
 #[expect(unreachable_pub, reason = "the library exports it")]
 #[path = "src/mutants.rs"]
@@ -69,7 +70,7 @@ fn without_inner_attributes(text: &str) -> String {
     text.split_inclusive('\n').map(kept).collect()
 }
 
-/// Returns the text of a file with its planted bugs, each behind its switch.
+/// Returns the text of a file with its planted bugs, each behind a condition that switches it on at run time.
 fn mutated(file: &Path, mut text: String) -> String {
     let mutants: Vec<&Mutant> = MUTANTS.iter().filter(|mutant| file == Path::new(mutant.file)).collect();
     let mut done = Vec::new();

@@ -1,6 +1,6 @@
 //! The bugs planted into `quilt-raft`, as changes to a copy of its sources. `simulation::mutants` has the seeds that catch them.
 //!
-//! When a change of `raft/` no longer leaves an original in place, the build says which: adapt it here.
+//! When a change of `raft/` removes an expression that a bug replaces, the build names the bug: adapt it here.
 
 /// Replaces one expression of one file under `raft/src/`.
 pub struct Mutant {

@@ -1,4 +1,5 @@
-//! The switch that turns one planted bug on, and the code of the bugs that take more than an expression.
+//! Bugs are planted into a copy of `quilt-raft` to test that the simulation catches them. This file has the switch that
+//! turns one of them on, and the code of the bugs that take more than an expression.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ pub(crate) fn lease_read(raft: &Raft) -> Option<u64> {
     acked.is_some_and(|at| at.elapsed() < Duration::from_millis(250)).then(|| last_applied(raft))
 }
 
-/// Judges a transaction's compares by this replica's own state, however old that is.
+/// Checks a transaction's preconditions (compares) against this replica's own state, however old that is.
 pub(crate) fn refused_by_own_state(txn: &Txn, applied: &Arc<Applied>) -> Option<Decision> {
     let view = View::newest(applied);
     txn.compares.iter().enumerate().find_map(|(compare, wanted)| {
