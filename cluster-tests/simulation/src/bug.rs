@@ -20,7 +20,7 @@ pub(crate) enum Bug {
     TailCutTooFar,
     /// The log writer also completes the appends that arrived during its sync.
     CompletedOutOfOrder,
-    /// A purge removes one entry more than it reports.
+    /// A purge of the log removes one entry more than it reports.
     PurgedTooFar,
     /// The log is purged to its end, whatever the state has persisted.
     PurgePastDurable,
@@ -34,7 +34,7 @@ pub(crate) enum Bug {
     MembershipNotInSnapshot,
     /// A pod is bound without comparing its revision.
     BindUnchecked,
-    /// The uses of a token are counted without comparing its revision in the transaction that uses it.
+    /// A transaction counts a use of a join token without comparing the token's revision.
     TokenUnchecked,
     /// A subnet that looks free is taken without the precondition that its key does not exist.
     SubnetUnchecked,

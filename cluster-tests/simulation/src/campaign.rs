@@ -1,4 +1,5 @@
-//! Runs a *campaign*: the simulated worlds of many seeds, one after the other, and sums up their results.
+//! Runs a *campaign*: the worlds of many seeds, one after the other, and sums up their results. A *world* is one
+//! simulated run of a control plane with its clients and faults, determined by a random seed.
 
 use std::collections::BTreeMap;
 use std::fmt;

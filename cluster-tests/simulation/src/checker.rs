@@ -1,5 +1,5 @@
-//! [`Checker`] passes every observation of a simulated world to all invariants, adds it to the trace, and keeps the
-//! first violation.
+//! [`Checker`] passes every event observed in a simulated control plane to all invariants, adds it to the trace (the
+//! log of the run), and keeps the first violation.
 
 use std::io::Write as _;
 

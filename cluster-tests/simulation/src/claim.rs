@@ -25,9 +25,9 @@ pub(crate) enum Claim<'a> {
     Waiting,
     /// A pod that is bound to a node.
     Placed(&'a str),
-    /// A token: its serial number, how many identities it may admit, and how many it has admitted.
+    /// A join token: its serial number, how many identities may join with it, and how many have joined.
     Token(&'a str, u64, u64),
-    /// An identity that the token with this serial number admitted.
+    /// An identity that joined with the token that has this serial number.
     Admitted(&'a str),
     /// A node that has a subnet.
     Holds(u64),
@@ -54,7 +54,7 @@ fn key(resource: &str, name: &str) -> Key {
     Key::new(CLUSTER, "", resource, "default", name).expect("a valid key")
 }
 
-/// The revision to compare with, unless a planted bug leaves out the comparison.
+/// The revision to compare with, unless a bug that was planted to test the simulation leaves out the comparison.
 fn expected_unless_planted(bug: Bug, revision: u64) -> Option<Revision> {
     (!bug.is_planted()).then(|| Revision::new(revision))
 }
@@ -128,8 +128,8 @@ impl Client {
         Some(wanted)
     }
 
-    /// Uses a token in the same transaction that admits an identity. Creates tokens that do not exist, and deletes
-    /// tokens that are used up.
+    /// Counts a use of a join token in the same transaction that creates the joining identity. Creates tokens that do
+    /// not exist, and deletes tokens that are used up.
     async fn redeem(&mut self, host: &Host, replica: &Replica) -> Option<Vec<PlannedWrite>> {
         let token = key("tokens", &format!("t{}", self.rng.below(TOKENS)));
         let (token, record) = self.read_stale(host, replica, vec![token]).await?.pop()?;

@@ -1,4 +1,5 @@
-//! Simulated clients. They write and read through random replicas, and report every request and answer to the checker.
+//! Simulated clients. They write and read through random replicas, and report every request and answer to the checker
+//! of the simulation's invariants.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -228,7 +229,7 @@ impl Client {
 }
 
 pub(crate) struct ReadResult {
-    /// The revision of the view.
+    /// The revision of the state that was read.
     pub(crate) revision: u64,
     /// The keys with their values in the latest state, which hides expired keys.
     pub(crate) found: Vec<(Bytes, Option<Bytes>)>,

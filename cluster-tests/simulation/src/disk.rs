@@ -1,9 +1,11 @@
 //! The modelled disk of one machine. It outlives the replica, and a crash leaves only what was synced.
 //!
 //! The Raft log is a file of framed operations in sectors. What was written but not synced survives the death of the
-//! process. A power cut leaves a prefix of it, usually cut at a sector, and the last sector may be torn. The state has
-//! no write-ahead log: what was not flushed is lost with the process. So after a crash either the log or the state may
-//! be ahead.
+//! process. A power cut leaves a prefix of it, usually cut at a sector, and the last sector may be torn. The *state*,
+//! the key-value rows that result from applying the log, has no write-ahead log: what was not flushed is lost with the
+//! process. So after a crash either the log or the state may be ahead.
+//!
+//! A *planted bug* is a deliberate mistake that a test switches on, to check that the simulation catches it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -673,7 +675,7 @@ impl SimulatedStore {
         }
     }
 
-    /// Reports the changes of a written batch to the checker.
+    /// Reports the changes of a written batch to the checker of the simulation's invariants.
     fn observe_batch(&self, batch: &Batch) {
         let mut machine = None;
         let mut records = BTreeMap::new();

@@ -1,5 +1,7 @@
 //! Drills: simulations that repeat one fault on three replicas and measure its cost. The random simulations show that
 //! nothing forbidden happens under any fault; drills show how fast the control plane recovers.
+//!
+//! *Cluster time* is the clock that leaders stamp on log entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +17,8 @@ use crate::observation::{Observation, Write};
 use crate::plan::Plan;
 use crate::world::{CLUSTER, Simulation, status};
 
-/// Wall clocks lag by this much, so that they cannot make up for lost cluster time.
+/// Wall clocks lag by this much. Cluster time is corrected towards the wall clock, which would otherwise hide that
+/// cluster time was lost.
 const WALL_BEHIND_MS: i64 = 60_000;
 /// A write that takes longer has failed.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(30);
@@ -182,7 +185,7 @@ pub fn leaders_die_ahead_of_a_follower(seed: u64, times: usize) -> Cost {
 
             let died = now_ms();
             leader.crash(CrashKind::Process, &drill.sim);
-            // The reset arrives first, and the entry is lost with the connection.
+            // The connection is reset before the write's log entry arrives, so the follower misses the entry.
             sleep(Duration::from_millis(1)).await;
             drill.sim.net.heal_all();
 

@@ -1,5 +1,5 @@
-//! [`FaultInjector`] decides what breaks in a simulated world, when, and for how long. Everything is drawn from the
-//! seed.
+//! [`FaultInjector`] decides what breaks in a world, when, and for how long. A *world* is one simulated run of a
+//! control plane, in which everything is drawn from a random seed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub enum Fault {
     Crash,
     /// All processes or machines end.
     CrashAll,
-    /// Some directions to and from one replica are cut.
+    /// Some links to and from one replica are cut, each in one direction.
     Cut,
     /// The network is partitioned in two.
     Partition,
@@ -298,8 +298,8 @@ impl FaultInjector {
         self.block_all(blocked).await;
     }
 
-    /// Blocks new connections until a majority has shown that it serves. They stay blocked for a while after that,
-    /// during the next faults.
+    /// Blocks new connections until a majority of the replicas has shown that it serves requests. The connections stay
+    /// blocked for a while after that, during the next faults.
     async fn block_all(&mut self, blocked: Vec<(u64, u64)>) {
         self.sim.checker.note(&format!("block {blocked:?}"));
         blocked.iter().for_each(|(from, to)| self.sim.net.block(*from, *to));
@@ -469,7 +469,7 @@ impl FaultInjector {
 
         let lasts = self.draw_duration_ms(500, 8_000);
         self.run_later(lasts, |sim| {
-            // After healing, the network stays calm.
+            // Once the simulation has ended all faults, the network must stay free of them.
             if sim.injects_faults() {
                 sim.net.set_weather(sim.plan.weather);
             }

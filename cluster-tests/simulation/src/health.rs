@@ -18,7 +18,7 @@ pub(crate) const RULE: &str = "health agrees with service";
 pub(crate) const BOUND: Duration = Duration::from_secs(15);
 const STEP: Duration = Duration::from_millis(500);
 
-/// Checks the rule on a random replica, about as often as faults begin.
+/// Checks the readiness of a random replica, about as often as faults begin.
 pub(crate) async fn watch(sim: Arc<Simulation>) {
     let mut rng = sim.rng.child(3_003);
     while sim.injects_faults() {

@@ -1,5 +1,5 @@
-//! Simulated worlds with one fault that never heals. They check which replicas still serve requests under that fault,
-//! and that the replicas' readiness says the same.
+//! Simulated runs of a control plane with one fault that never heals. They check which replicas still serve requests
+//! under that fault, and that the replicas' readiness says the same.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub enum Lasting {
     Delay,
     /// The leader's round trips grow to 400 ms.
     SlowLeader,
-    /// They grow to 2 s.
+    /// The leader's round trips grow to 2 s.
     DistantLeader,
     /// All links carry 3 Mbit/s.
     LittleBandwidth,
@@ -38,7 +38,7 @@ pub enum Lasting {
     LeaderDropsLargePackets,
     FollowerDropsLargePackets,
     AllDropLargePackets,
-    /// The leader drops large packets, and the replicas that could replace it die as it gives way.
+    /// The leader drops large packets, and the replicas that could replace it die as it gives up the leadership.
     NoSuccessor,
     /// The majority needs a snapshot, which takes long on its links.
     SlowSnapshot,
@@ -70,7 +70,7 @@ impl Lasting {
         Plan { think_ms_max: 3_000, log_keep_bytes: 16 << 20, ..Plan::calm(seed, replicas) }
     }
 
-    /// Returns `None` after a violation.
+    /// Injects the fault and checks the replicas. Returns `None` if a check has failed.
     pub(crate) async fn run(self, sim: &Arc<Simulation>) -> Option<()> {
         let world = LastingWorld { sim };
         world.wait(Duration::from_secs(3)).await?;
@@ -149,7 +149,7 @@ impl LastingWorld<'_> {
         Some(())
     }
 
-    /// Raises the leader's round trip in steps that are small enough for the leases to follow, so that no election
+    /// Raises the leader's round trip in small steps. The leader's lease grows with the measured delay, so no election
     /// happens.
     async fn slow_down(&self, leader: &Node, round_trip_ms: u64) -> Option<()> {
         let mut ms = 70;

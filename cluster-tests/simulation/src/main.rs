@@ -1,4 +1,7 @@
 //! The `simulate` command: runs simulated control planes from random seeds, and prints their results.
+//!
+//! A *world* is the simulated run of one seed. Its *pace* (busy, usual or quiet) says how often requests and faults
+//! occur, and how long it runs. Its *trace* lists everything that happened in it.
 #![forbid(unsafe_code)]
 
 use std::io::Write;

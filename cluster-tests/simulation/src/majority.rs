@@ -1,5 +1,5 @@
 //! Checks the simulation's liveness rule: while a majority of the voters run and can connect to each other, a write and
-//! a read through each of them succeed within a bound, whatever happens to the other replicas.
+//! a read through each of them succeed within a time limit, whatever happens to the other replicas.
 //!
 //! A set of replicas is *well* if it is such a majority and none of them has a fault.
 
@@ -17,7 +17,7 @@ use crate::probe::write_and_read;
 use crate::world::Simulation;
 
 pub(crate) const RULE: &str = "a majority serves";
-/// The bound. It covers the longest lease, the timeout of broken connections, and an election.
+/// The time limit. It covers the longest lease of a leader, the timeout of broken connections, and an election.
 const BOUND: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_millis(100);
 

@@ -1,5 +1,5 @@
-//! Mutation tests of the simulation. A *mutant* is a bug that is planted on purpose, with a seed whose world catches
-//! it. If a mutant survives, the simulation is too weak to find a bug of that kind.
+//! Mutation tests of the simulation. A *mutant* is a bug that is planted on purpose, with a seed whose simulated run
+//! (its *world*) catches it. If a mutant survives, the simulation is too weak to find a bug of that kind.
 
 use std::fmt;
 
@@ -29,7 +29,7 @@ pub struct Mutant {
     place: Place,
     /// The seed that catches the bug, or the first of a few seeds to try.
     pub seed: u64,
-    /// Virtual seconds under faults, before the pace stretches them.
+    /// Virtual seconds under faults. A world with fewer requests and faults per second runs for a multiple of this.
     pub seconds: u64,
     pub pace: Pace,
     /// The only kind of fault in the world, for a bug that needs several such faults at the right time.

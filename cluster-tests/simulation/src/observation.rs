@@ -1,5 +1,5 @@
-//! [`Observation`] is one thing that happened in a simulated world. Disks, clients and watchers report observations,
-//! and the invariants check them.
+//! [`Observation`] is one thing that happened in a simulated control plane. Disks, clients and watchers report
+//! observations, and the invariants check them.
 
 use bytes::Bytes;
 use quilt_proto::Event;
@@ -12,7 +12,7 @@ pub(crate) struct Changed {
     pub(crate) key: Bytes,
     /// `None` when it was deleted.
     pub(crate) value: Option<Bytes>,
-    /// When the key expires, in cluster time; 0 = never.
+    /// When the key expires, in cluster time (the clock that leaders stamp on log entries); 0 = never.
     pub(crate) expires_ms: u64,
     pub(crate) kind: ChangeKind,
     /// Revision of the replaced version; 0 = none.
@@ -45,7 +45,7 @@ pub(crate) enum Outcome {
 }
 
 impl Outcome {
-    /// Encodes the outcome as numbers, for the hash of the trace.
+    /// Encodes the outcome as numbers, for the hash of everything that happened in the run.
     pub(crate) const fn numbers(&self) -> (u64, u64, u64) {
         match self {
             Self::Applied(first, last) => (1, *first, *last),
@@ -137,7 +137,7 @@ pub(crate) enum Observation<'a> {
         /// `None` for a stale read.
         read: Option<u64>,
         replica: u64,
-        /// The revision of the view.
+        /// The revision of the state that was read.
         revision: u64,
         /// The keys with their values in the latest state, which hides expired keys.
         found: &'a [(Bytes, Option<Bytes>)],

@@ -15,7 +15,7 @@ use crate::observation::Observation;
 use crate::plan::Plan;
 use crate::world::{CLUSTER, Simulation};
 
-/// The most machines that a world ever has, including the removed ones.
+/// The most machines that one simulated run ever has, including the removed ones.
 pub(crate) const NODES_MAX: usize = 12;
 
 pub(crate) struct Operator {
@@ -86,7 +86,7 @@ impl Operator {
         let keep = self.rng.between(0, 200);
         let checker = Arc::clone(&self.sim.checker);
         let done = run_on(&host, async move {
-            // The new floor of the history must be a revision that can be read. The latest revision always can.
+            // History can only be compacted up to a revision that can be read. The latest revision always can.
             let view = replica.read(quilt_raft_simulated::Consistency::Stale, Duration::from_secs(1)).await.ok()?;
             let floor = Revision::new(view.revision().get().saturating_sub(keep));
             let floor = if keep < 50 { view.revision() } else { floor };

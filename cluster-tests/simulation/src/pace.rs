@@ -1,5 +1,6 @@
-//! [`Pace`] says how much happens in a simulated world per second, and how long the world runs. Short, dense worlds
-//! find races. Long worlds find what takes time: retention, expiry, sessions that end, clocks that drift apart.
+//! [`Pace`] says how much happens in a world per second, and how long the world runs. A *world* is one simulated run of
+//! a control plane, determined by a random seed. Short, dense worlds find races. Long worlds find bugs in what takes
+//! time: retention, expiry, sessions that end, clocks that drift apart.
 
 use std::fmt;
 use std::str::FromStr;
@@ -39,7 +40,7 @@ impl Pace {
         }
     }
 
-    /// How many times as long as a busy world a world of this pace runs.
+    /// The duration of a world of this pace, as a multiple of the duration at the pace `Busy`.
     #[must_use]
     pub const fn stretch(self) -> u64 {
         match self {

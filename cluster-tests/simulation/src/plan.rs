@@ -1,4 +1,4 @@
-//! [`Plan`] holds the parameters of a simulated world that are drawn from its seed before anything runs: the number of
+//! [`Plan`] holds the parameters of a simulated run that are drawn from its seed before it starts: the number of
 //! replicas, the network, the disks, and how often faults occur.
 
 use std::time::Duration;
@@ -41,7 +41,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Draws the plan of a seed, at its own pace or another.
+    /// Draws the plan of a seed. The pace (how often requests and faults occur) is drawn too, unless it is given.
     #[must_use]
     pub fn for_seed(seed: u64, pace: Option<Pace>) -> Self {
         let pace = pace.unwrap_or_else(|| Pace::for_seed(seed));

@@ -1,5 +1,7 @@
-//! Stores the seeds whose simulated worlds have once failed, one file each. They serve as regression tests, and run
-//! before new seeds.
+//! Stores the random seeds whose simulated runs have once failed, one file each. These *kept* seeds serve as regression
+//! tests, and run before new seeds.
+//!
+//! The *pace* of a run says how often requests and faults occur. Each seed has its own, which an option can override.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +13,7 @@ use crate::pace::Pace;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kept {
     pub seed: u64,
-    /// Virtual seconds under faults, before the pace stretches them.
+    /// Virtual seconds under faults at the fastest pace. At a slower pace the run takes a multiple of this.
     pub seconds: u64,
     /// The pace at which the seed failed, unless that is the seed's own pace.
     pub pace: Option<Pace>,

@@ -1,5 +1,5 @@
-//! [`Tally`] counts what happened in a simulated world, so that time in which nothing happened is not mistaken for
-//! tested time.
+//! [`Tally`] counts what happened in a simulated run, so that time in which nothing happened is not mistaken for tested
+//! time.
 
 use std::fmt;
 use std::ops::AddAssign;

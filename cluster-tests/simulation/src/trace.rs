@@ -1,4 +1,4 @@
-//! [`Trace`] is a hash of everything that happened in a simulated world. The same seed must give the same hash, which
+//! [`Trace`] is a hash of everything that happened in a simulated run. The same seed must give the same hash, which
 //! shows that the simulation is deterministic. [`line`] formats an observation as text.
 
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,5 +1,8 @@
 //! Runs one *world*, which is the simulation of one seed: it starts a control plane, injects faults under load, removes
 //! all faults, and checks that the control plane works again.
+//!
+//! A world's *pace* (busy, usual or quiet) says how often requests and faults occur. Its *trace* lists everything that
+//! happened. A *violation* is a broken invariant or a failed check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -39,7 +42,7 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Virtual seconds under faults of a busy world. The pace stretches them.
+    /// Virtual seconds under faults at the pace busy. At a slower pace the world runs for a multiple of this.
     pub seconds: u64,
     /// Overrides the seed's own pace.
     pub pace: Option<Pace>,
@@ -249,7 +252,7 @@ impl Simulation {
 
         self.checker.note("heal everything");
         self.faults.store(false, Ordering::Relaxed);
-        // Let restarts, resumes and cuts that are under way end.
+        // Wait for the restarts, the pauses of hosts and the cuts of links that are under way to end.
         if !self.run_for(Duration::from_secs(12)).await {
             return None;
         }

@@ -1,5 +1,9 @@
 //! Runs the simulation of whole control planes in virtual time. To repeat a failure, run `./scripts/chaos --simulate
 //! --seeds N --pace P`.
+//!
+//! A *world* is the simulated run of one random seed, and its *trace* lists everything that happened in it. Its *pace*
+//! (busy, usual or quiet) says how often requests and faults occur; slower worlds run longer. *Cluster time* is the
+//! clock that leaders stamp on log entries.
 
 use std::path::Path;
 use std::time::Duration;
@@ -41,7 +45,7 @@ fn the_same_seed_gives_the_same_trace() {
 const BUSY: (u64, u64) = (2, 20);
 const USUAL: (u64, u64) = (4, 8);
 const QUIET: (u64, u64) = (6, 3);
-/// Virtual seconds under faults of a busy world.
+/// Virtual seconds under faults at the pace busy.
 const SECONDS: u64 = 60;
 
 /// The nightly tests together simulate at least a day.
@@ -129,7 +133,8 @@ worlds! {
     busy_worlds_hold_1: Busy, 1, BUSY;
 }
 
-/// Checks that the planted bugs are caught by their seeds. The bugs are divided into `parts`, of which one is run.
+/// Checks that each bug that is planted on purpose is caught by its seed. The bugs are divided into `parts`, of which
+/// one is run.
 fn mutants_are_caught(part: usize, parts: usize) {
     let mut survived = Vec::new();
     let part = mutants::MUTANTS.iter().skip(part).step_by(parts);
@@ -151,7 +156,7 @@ fn mutants_are_caught_1() {
     mutants_are_caught(1, 2);
 }
 
-/// The page about tests lists every invariant.
+/// The documentation page about tests lists every invariant.
 #[test]
 fn the_page_has_every_rule() {
     let page = include_str!("../../../docs/extend/simulation.md");
@@ -161,7 +166,7 @@ fn the_page_has_every_rule() {
 }
 
 /// Fifty leaders die, each after 20 s without a write. Cluster time loses less than 10 ms each time, and the next write
-/// takes a tenth of a lease.
+/// takes a tenth of a leader's lease.
 #[test]
 fn cluster_time_continues_when_leaders_die() {
     let cost = drill::leaders_die(1, 50, Duration::from_secs(20));

@@ -36,11 +36,11 @@ impl Invariant for CommittedOnQuorum {
 
         let holds = |voter: &u64| {
             let log = facts.logs.by_replica.get(voter);
-            // A state may be ahead of a log that lost its end.
+            // A replica's state may include entries that its log lost in a crash, so only the log counts.
             log.and_then(|log| log.durable).is_some_and(|(index, term)| index >= mark.index && term >= mark.term)
         };
-        // During a change of voters the log may be a step ahead of the state that names them, so one majority is
-        // enough.
+        // During a change of voters, the log may already have the next membership while the state still has the joint
+        // one. So a majority of one set of voters is enough.
         let majority = |set: &Vec<u64>| set.iter().filter(|voter| holds(voter)).count() > set.len() / 2;
 
         // A membership counts as soon as it is in the log, and commits the entries before it.

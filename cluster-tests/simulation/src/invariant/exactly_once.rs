@@ -1,5 +1,5 @@
-//! Invariant: a client's transaction takes effect once and completely, or not at all. It has no effect if the client
-//! was told so. Every written value is unique, and so identifies its request.
+//! Invariant: a client's transaction takes effect once and completely, or not at all. If the client was told that it
+//! was not applied, it has no effect. Every written value is unique, and so identifies its request.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! The invariants of the simulation, one in each file. Each invariant is shown every observation of a world, and keeps
-//! the state that it needs. `facts`, `history` and `logs` hold state that several invariants share.
+//! The invariants of the simulation, one in each file. Each invariant is shown every event that is observed in a
+//! simulated run, and keeps the state that it needs. `facts`, `history` and `logs` hold state that several invariants
+//! share.
 
 mod acknowledged;
 mod bindings;

@@ -1,6 +1,8 @@
 //! Invariant: terms, revisions, cluster time and the applied index never decrease while a replica runs. After a
 //! restart, the vote is not older than at the previous start or than a vote that the replica may have sent, and the log
 //! has no entry of a later term than the vote.
+//!
+//! *Cluster time* is the clock that leaders stamp on log entries.
 
 use std::collections::BTreeMap;
 
@@ -28,9 +30,9 @@ fn must_not_go_back(replica: u64, now: &Mark, before: &Mark) -> Result<(), Strin
 }
 
 impl Monotone {
-    /// Checks that a vote that was sent to a candidate is there after a restart. In the same term, a vote for another
-    /// replica that leads may have replaced it: a majority has voted for that leader, and every replica that learns of
-    /// it follows.
+    /// Checks that a vote that was sent to a candidate is still stored after a restart. A vote for the elected leader
+    /// of the same term may have replaced it: a majority has voted for that leader, so every replica that learns of the
+    /// leader stores a vote for it.
     fn promises_kept(&self, replica: u64, vote: Option<(u64, u64, bool)>) -> Result<(), String> {
         let Some(promised) = self.promised.get(&replica) else { return Ok(()) };
         let (found, leads) = vote.map_or(((0, 0), false), |(term, candidate, leads)| ((term, candidate), leads));

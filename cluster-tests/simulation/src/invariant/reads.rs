@@ -13,7 +13,7 @@ pub(super) struct LinearizableReads {
     seen: u64,
     /// For each running read, the value of `seen` when it began.
     floors: BTreeMap<u64, u64>,
-    /// The newest cluster time applied anywhere.
+    /// The newest cluster time (the clock that leaders stamp on log entries, by which keys expire) applied anywhere.
     cluster_ms: u64,
 }
 

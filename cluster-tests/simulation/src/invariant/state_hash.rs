@@ -1,5 +1,5 @@
-//! Invariant: replicas that have applied the same log index have the same state: revision, cluster time and the hash of
-//! all live rows.
+//! Invariant: replicas that have applied the same log index have the same state: revision, cluster time (the clock that
+//! leaders stamp on log entries) and the hash of all live rows.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Invariant: a join token with k uses admits at most k identities. The simulated clients in `claim.rs` compete for the
-//! tokens.
+//! Invariant: a join token with k uses admits at most k identities, that is, lets them join. The simulated clients in
+//! `claim.rs` compete for the tokens.
 
 use std::collections::BTreeMap;
 
