@@ -17,8 +17,6 @@ use std::io;
 
 pub(crate) use format::is_text_format;
 pub(super) use keywords::Budget;
-#[cfg(test)]
-pub(super) use keywords::STEPS_SPENT;
 use quilt_values::field_error::{FieldError, FieldErrorReason, Path};
 use serde_json::Value;
 

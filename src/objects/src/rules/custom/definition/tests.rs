@@ -1,9 +1,11 @@
 //! Tests of the validation of CustomResourceDefinitions, which expect the messages of Kubernetes.
 
+use std::time::Duration;
+
+use quilt_test_support::measure_cpu_time;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::rules::custom::values::STEPS_SPENT;
 
 /// A valid definition with one version. `spec` is the schema of the field with that name.
 fn definition(spec: &Value) -> Value {
@@ -458,9 +460,8 @@ fn valid_ca_bundles_stay_valid() {
     }
 }
 
-/// The definitions of popular operators are up to about one megabyte large. The test counts steps instead of time.
-#[test]
-fn large_definitions_are_checked_in_time() {
+/// Returns a definition with this many groups of 50 fields, each of which has a description and a default.
+fn definition_with_groups(count: usize) -> Value {
     let field = |number: usize| {
         let text = "A sentence that describes the field to whoever reads it. ".repeat(3);
         (format!("field{number}"), json!({"type": "string", "description": text, "default": "x"}))
@@ -469,12 +470,34 @@ fn large_definitions_are_checked_in_time() {
         let fields: Value = (0..50).map(field).collect();
         (format!("group{number}"), json!({"type": "object", "properties": fields}))
     };
-    let groups: Value = (0..100).map(group).collect();
-    let definition = definition(&json!({"type": "object", "properties": groups}));
-    assert!(definition.to_string().len() > 1_000_000);
 
-    STEPS_SPENT.set(0);
-    assert_eq!(errors(&definition), Vec::<String>::new());
-    assert_eq!(kind::kinds(&definition).len(), 1);
-    assert_eq!(STEPS_SPENT.get(), 100 * 50, "each default takes one step");
+    let groups: Value = (0..count).map(group).collect();
+    definition(&json!({"type": "object", "properties": groups}))
+}
+
+/// Validates a valid definition and derives its kind. Returns the CPU time that both took.
+fn measure_check(definition: &Value) -> Duration {
+    measure_cpu_time(|| {
+        assert_eq!(errors(definition), Vec::<String>::new());
+        assert_eq!(kind::kinds(definition).len(), 1);
+    })
+}
+
+/// The definitions of popular operators are up to about one megabyte large, so the work must be linear in their size.
+#[test]
+fn large_definitions_are_checked_in_time() {
+    let small = definition_with_groups(25);
+    let large = definition_with_groups(100);
+    assert!(large.to_string().len() > 1_000_000);
+
+    // Other load on the machine can only add CPU time, so the fastest run of each size counts.
+    let mut small_time = Duration::MAX;
+    let mut large_time = Duration::MAX;
+    for _ in 0..3 {
+        small_time = small_time.min(measure_check(&small));
+        large_time = large_time.min(measure_check(&large));
+    }
+
+    // Linear work takes 4 times as long for the large definition, and quadratic work 16 times.
+    assert!(large_time < 10 * small_time, "{large_time:?} for the large definition, {small_time:?} for the small one");
 }

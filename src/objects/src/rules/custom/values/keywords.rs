@@ -38,12 +38,6 @@ pub(super) fn check(
     }
 }
 
-#[cfg(test)]
-thread_local! {
-    /// The steps that all budgets of this thread have spent.
-    pub(in crate::rules::custom) static STEPS_SPENT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
-}
-
 /// The number of steps that a check has left.
 pub(in crate::rules::custom) struct Budget {
     steps: usize,
@@ -58,11 +52,6 @@ impl Default for Budget {
 impl Budget {
     /// Uses up steps, and returns whether any are left.
     pub(super) fn spend(&mut self, steps: usize) -> bool {
-        #[cfg(test)]
-        {
-            STEPS_SPENT.set(STEPS_SPENT.get().saturating_add(steps));
-        }
-
         self.steps = self.steps.saturating_sub(steps);
         self.steps > 0
     }

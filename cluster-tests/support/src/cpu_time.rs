@@ -1,0 +1,25 @@
+//! Measures the CPU time of the calling thread. Unlike elapsed time, it does not grow while the thread waits for a CPU,
+//! so a test can compare two amounts of work on a busy machine.
+
+use std::time::Duration;
+
+/// Runs `work`, and returns the CPU time that this thread has spent on it.
+///
+/// # Panics
+/// The kernel has no `/proc/thread-self/schedstat`.
+pub fn measure_cpu_time(work: impl FnOnce()) -> Duration {
+    let before = read_cpu_time();
+    work();
+    read_cpu_time().saturating_sub(before)
+}
+
+/// Returns the CPU time that this thread has used since it started.
+fn read_cpu_time() -> Duration {
+    // Linux updates the count only at a timer tick or when the thread leaves its CPU, which the sleep forces.
+    std::thread::sleep(Duration::from_millis(1));
+
+    // The first field is the number of nanoseconds on a CPU.
+    let counts = std::fs::read_to_string("/proc/thread-self/schedstat").expect("the kernel's scheduler statistics");
+    let nanos = counts.split_ascii_whitespace().next().and_then(|field| field.parse().ok());
+    Duration::from_nanos(nanos.expect("a number of nanoseconds"))
+}
