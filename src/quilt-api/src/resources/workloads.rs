@@ -34,6 +34,12 @@ const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a change, to handle a burst of bindings at once.
 const SETTLE: Duration = Duration::from_millis(10);
 
+#[cfg(test)]
+thread_local! {
+    /// Whether the requests on this thread wait for the scheduler until their deadline, ignoring `SCHEDULING_TIMEOUT`.
+    pub(crate) static WAITS_UNTIL_DEADLINE: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
 pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Problem> {
     call.read(|view| {
         let (_, entry) = call.tenant_cluster(view, cluster)?;
@@ -213,6 +219,8 @@ async fn wait_for_scheduler(
     let key = &workload.key;
     let generation = workload.value["metadata"]["generation"].as_u64().unwrap_or(1);
     let until = call.deadline.min(Instant::now() + SCHEDULING_TIMEOUT);
+    #[cfg(test)]
+    let until = if WAITS_UNTIL_DEADLINE.get() { call.deadline } else { until };
     let seen = written.map_or(Consistency::Stale, Consistency::AtLeast);
     let mut view = call.replica().read(seen, until.saturating_duration_since(Instant::now())).await?;
 

@@ -163,6 +163,13 @@ impl Plane {
         Self { quilt: Arc::new(Quilt::new(Api::new(options, self.replica.clone()))), ..self }
     }
 
+    /// Gives each request this much time until its deadline.
+    pub(crate) fn with_deadline(self, deadline: Duration) -> Self {
+        let mut options = options();
+        options.deadline = deadline;
+        Self { quilt: Arc::new(Quilt::new(Api::new(options, self.replica.clone()))), ..self }
+    }
+
     /// Returns the Kubernetes API with the same state.
     pub(crate) fn kubernetes(&self) -> Server {
         Server::new(api(&self.replica), Vec::new())

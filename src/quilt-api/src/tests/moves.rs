@@ -256,7 +256,7 @@ async fn deleting_a_cluster_ends_long_polls() {
         plane.tenant("DELETE", &format!("/api/clusters/{cluster}"), Value::Null).await.expect(200);
     };
     let both = async { tokio::join!(plane.send("GET", &path, &known, ""), delete) };
-    let (held, ()) = tokio::time::timeout(30 * LONG, both).await.expect("the poll ends before its own timeout");
+    let (held, ()) = tokio::time::timeout(6 * LONG, both).await.expect("the poll ends before its own timeout");
     assert!([304, 401].contains(&held.status), "{}: {}", held.status, held.body);
 
     plane.agent(node, "GET", "placements", Value::Null).await.refused(401, "UNAUTHORIZED");

@@ -2,6 +2,7 @@
 //! and the termination of Pods.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quilt_kube_api::store::{
     CONFIG_MAPS, DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, REPLICA_SETS, WORKLOADS,
@@ -9,7 +10,7 @@ use quilt_kube_api::store::{
 use serde_json::{Value, json};
 
 use super::Plane;
-use crate::resources::workloads::is_scheduled;
+use crate::resources::workloads::{WAITS_UNTIL_DEADLINE, is_scheduled};
 
 fn spec(name: &str, replicas: u32) -> Value {
     json!({"name": name, "replicas": replicas, "command": ["/bin/true"]})
@@ -107,10 +108,13 @@ async fn placements_have_the_ids_of_their_gpus() {
 /// The response does not wait for the timeout if all Pods are known to be unschedulable.
 #[tokio::test]
 async fn an_unschedulable_workload_does_not_wait() {
-    let plane = Plane::start().await;
+    // The wait for the scheduler times out only after an hour, so an earlier response has not waited for the timeout.
+    WAITS_UNTIL_DEADLINE.set(true);
+    let plane = Plane::start().await.with_deadline(Duration::from_secs(3600));
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
 
-    let made = plane.workload(&id, spec("web", 2), None).await;
+    let create = Box::pin(plane.workload(&id, spec("web", 2), None));
+    let made = tokio::time::timeout(Duration::from_secs(60), create).await.expect("a response before the timeout");
 
     // This is the condition that ends the response's wait.
     let key = WORKLOADS.key(&id, "default", "web").expect("a key");

@@ -232,17 +232,16 @@ mod tests {
 
     use super::*;
 
-    /// Uploads chunks for twice the time limit of a step.
-    async fn upload_slowly(chunk_bytes: usize) -> Result<(), Problem> {
-        let step_timeout = Duration::from_millis(500);
-        let chunks = futures::stream::iter(0..40).then(move |_| async move {
-            sleep(step_timeout / 20).await;
-            Ok::<_, Infallible>(vec![0_u8; chunk_bytes])
-        });
+    const SHORT_STEP_TIMEOUT: Duration = Duration::from_millis(500);
+    /// The time between two chunks. [`CHUNKS`] of them take twice [`SHORT_STEP_TIMEOUT`].
+    const CHUNK_INTERVAL: Duration = Duration::from_millis(25);
+    const CHUNKS: u32 = 40;
 
+    /// Receives `body` as an upload whose steps may take [`SHORT_STEP_TIMEOUT`].
+    async fn receive_all(body: Body) -> Result<(), Problem> {
         let pools = TransferPools::open(&Pools::default());
         let holder = Holder::tenant("a");
-        let mut upload = Upload { step_timeout, ..Upload::new(&pools, &holder, Body::from_stream(chunks), usize::MAX) };
+        let mut upload = Upload { step_timeout: SHORT_STEP_TIMEOUT, ..Upload::new(&pools, &holder, body, usize::MAX) };
         while !upload.has_ended {
             upload.receive_part().await?;
         }
@@ -251,11 +250,24 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_upload_arrives() {
-        assert!(upload_slowly(STEP_BYTES).await.is_ok());
+        // The chunks are due at fixed times, so a stall of the machine cannot move one behind the end of its step.
+        let start = Instant::now();
+        let chunks = futures::stream::iter(1..=CHUNKS).then(move |number| async move {
+            tokio::time::sleep_until(start + CHUNK_INTERVAL * number).await;
+            Ok::<_, Infallible>(vec![0_u8; STEP_BYTES])
+        });
+
+        assert!(receive_all(Body::from_stream(chunks)).await.is_ok());
     }
 
     #[tokio::test]
     async fn single_bytes_do_not_keep_a_place() {
-        assert!(upload_slowly(1).await.is_err());
+        // Each pause begins when the upload asks for the chunk, so a stall of the machine cannot shorten its waits.
+        let chunks = futures::stream::iter(1..=CHUNKS).then(|_| async {
+            sleep(CHUNK_INTERVAL).await;
+            Ok::<_, Infallible>(vec![0_u8])
+        });
+
+        assert!(receive_all(Body::from_stream(chunks)).await.is_err());
     }
 }

@@ -12,6 +12,9 @@ use serde_json::{Value, json};
 use super::super::Plane;
 use super::must_be_caught;
 
+/// The namespace that is created after all other changes. The client reads each watch up to its event.
+const LAST_NAMESPACE: &str = "red-last";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
     /// The end of the initial state is marked before its last object.
@@ -90,9 +93,9 @@ impl Client {
         (names.collect(), resource_version(&list))
     }
 
-    /// Opens a watch that ends after a second.
+    /// Opens a watch that ends after a minute, so that a missing event does not make the test hang.
     async fn watch(&self, query: &str) -> Body {
-        let (status, body) = self.send(Method::GET, &format!("?watch=1&timeoutSeconds=1&{query}"), Value::Null).await;
+        let (status, body) = self.send(Method::GET, &format!("?watch=1&timeoutSeconds=60&{query}"), Value::Null).await;
         assert_eq!(status, 200);
         body
     }
@@ -106,15 +109,28 @@ fn resource_version(object: &Value) -> u64 {
     object["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse().ok()).expect("a revision")
 }
 
-/// Reads a watch to its end. Returns the type and the object of each event.
-async fn events(body: Body) -> Vec<(String, Value)> {
-    let bytes = body.collect().await.expect("body").to_bytes();
-    let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-    let read = |line: &[u8]| {
-        let mut event: Value = serde_json::from_slice(line).expect("JSON");
-        (event["type"].as_str().expect("a type").to_owned(), event["object"].take())
-    };
-    lines.map(read).collect()
+/// Reads a watch up to the event of [`LAST_NAMESPACE`], or else to its end. Returns the type and the object of each
+/// event.
+async fn events(mut body: Body) -> Vec<(String, Value)> {
+    let mut received = Vec::new();
+    let mut unread: Vec<u8> = Vec::new();
+
+    while let Some(frame) = body.frame().await {
+        unread.extend_from_slice(&frame.expect("a frame").into_data().expect("data"));
+
+        while let Some(end) = unread.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = unread.drain(..=end).collect();
+            let mut event: Value = serde_json::from_slice(&line).expect("JSON");
+            let is_last = event["object"]["metadata"]["name"] == LAST_NAMESPACE;
+
+            received.push((event["type"].as_str().expect("a type").to_owned(), event["object"].take()));
+            if is_last {
+                return received;
+            }
+        }
+    }
+
+    received
 }
 
 /// Returns the names that a client holds after `events`. Fails unless the initial state is marked as complete exactly
@@ -166,6 +182,7 @@ async fn find_violation(bug: Option<Bug>) -> Option<String> {
         client.create("red-4", "red").await;
         client.move_to("red-2", "blue").await;
         client.move_to("red-2", "red").await;
+        client.create(LAST_NAMESPACE, "red").await;
     });
     if let Some(bug) = bug {
         bug.distort(&mut state);
