@@ -32,6 +32,8 @@ enum Mode {
     ChangesVersion,
     DropsObject,
     Sleeps,
+    /// Holds each call until the test sets another mode, and then converts.
+    Holds,
     IsBusyOnce,
 }
 
@@ -91,6 +93,11 @@ async fn answer(request: Request<hyper::body::Incoming>, mode: &Mutex<Mode>) -> 
         }
         Mode::DropsObject => objects.truncate(objects.len() - 1),
         Mode::Sleeps => tokio::time::sleep(Duration::from_secs(60)).await,
+        Mode::Holds => {
+            while *mode.lock() == Mode::Holds {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        }
         Mode::IsBusyOnce => {
             *mode.lock() = Mode::Converts;
             let response = Response::builder().status(503).header("retry-after", "0");
@@ -309,15 +316,25 @@ async fn wrong_answers_are_clear_errors() {
 /// A slow webhook delays requests that need it, up to their timeout, and no others.
 #[tokio::test]
 async fn slow_webhooks_delay_only_their_own_requests() {
+    // More requests than calls are allowed at once.
+    const SLOW_REQUESTS: usize = 12;
+
     let hook = Hook::start().await;
     let plane = hook.plane().await;
     plane.post(DATABASES, &v1("a")).await.expect(201);
+    plane.post(DATABASES, &v1("b")).await.expect(201);
 
-    hook.set(Mode::Sleeps);
-    let path = format!("{V2}/a?timeout=1500ms");
-    // More requests than calls are allowed at once.
-    let slow = futures::future::join_all((0..12).map(|_| plane.get(&path)));
-    let others = async {
+    // The webhook answers only after the other requests have ended. If they waited for the slow requests, the slow
+    // requests would time out.
+    hook.set(Mode::Holds);
+    let earlier_calls = hook.calls.load(Ordering::Relaxed);
+    let path = format!("{V2}/a");
+    let slow = futures::future::join_all((0..SLOW_REQUESTS).map(|_| plane.get(&path)));
+    let others = Box::pin(async {
+        while hook.calls.load(Ordering::Relaxed) == earlier_calls {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+
         for _ in 0..5 {
             plane.get(DATABASES).await.expect(200);
             plane
@@ -325,16 +342,20 @@ async fn slow_webhooks_delay_only_their_own_requests() {
                 .await
                 .expect(200);
         }
-        tokio::time::Instant::now()
-    };
-    let slow = async {
-        let answers = slow.await;
-        (answers, tokio::time::Instant::now())
-    };
+        hook.set(Mode::Converts);
+    });
 
-    let ((answers, end), others) = tokio::join!(slow, others);
-    assert!(others < end, "they did not wait");
+    let both = futures::future::join(slow, others);
+    let (answers, ()) = tokio::time::timeout(Duration::from_secs(60), both).await.expect("all requests end");
+    for answer in answers {
+        answer.expect(200);
+    }
 
+    // No conversion of `b` is cached. A read at version 0 does not wait for the leader, so only the conversion can time
+    // out.
+    hook.set(Mode::Sleeps);
+    let path = format!("{V2}/b?resourceVersion=0&timeout=1500ms");
+    let answers = futures::future::join_all((0..SLOW_REQUESTS).map(|_| plane.get(&path))).await;
     for answer in answers {
         let refused = answer.expect(500);
         let text = refused["message"].as_str().expect("a message");

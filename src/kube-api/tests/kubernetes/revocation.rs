@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use http::{Method, Request, StatusCode};
+use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use quilt_kube_api::authn::Digest;
 use quilt_proto::{Key, Op, Txn};
@@ -15,11 +15,39 @@ use crate::support::{CONFIG_MAPS, PODS, Plane, TENANT, Watch, config_map};
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 
-async fn watch(plane: &Plane, key: &str, path: &str) -> Watch {
+async fn request_watch(plane: &Plane, key: &str, path: &str) -> Response<Body> {
     let request = Request::builder().method(Method::GET).uri(path).header("authorization", format!("Bearer {key}"));
-    let response = plane.send(request.body(Body::empty()).expect("a request")).await;
+    plane.send(request.body(Body::empty()).expect("a request")).await
+}
+
+async fn watch(plane: &Plane, key: &str, path: &str) -> Watch {
+    let response = request_watch(plane, key, path).await;
     assert_eq!(response.status(), StatusCode::OK);
     Watch::new(response)
+}
+
+/// Opens a watch with a new key that expires soon. Returns the watch, and the key's expiry in cluster time.
+///
+/// On a slow machine the key can expire before the watch is open. The key is then stored again with a longer lifetime.
+async fn watch_with_expiring_key(plane: &Plane, path: &str) -> (Watch, u64) {
+    let key = Key::new("", "quilt.sh", "credentials", "", Digest::of("qk_short").as_str()).expect("a key");
+
+    for lifetime_ms in [700, 3_000, 10_000] {
+        let expires_at = plane.replica.cluster_time_ms() + lifetime_ms;
+        let record = json!({"kind": "limited", "tenant_id": "t1", "key_id": "k9", "role": "owner", "created_at": 0,
+            "expires_at_cluster_ms": expires_at});
+        let txn = Txn::new(Vec::new(), vec![Op::put(&key, record.to_string())]);
+        plane.replica.propose(txn, Duration::from_secs(60)).await.expect("stored");
+
+        let response = request_watch(plane, "qk_short", path).await;
+        if response.status() == StatusCode::OK {
+            return (Watch::new(response), expires_at);
+        }
+        assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
+        assert!(plane.replica.cluster_time_ms() >= expires_at, "the key was refused before its expiry");
+    }
+
+    panic!("each key expired before its watch was open");
 }
 
 /// Asserts that an event of a watch is an error with this status code.
@@ -82,14 +110,8 @@ async fn watches_end_with_keys() {
     let plane = Plane::start().await;
     let path = "/clusters/c1/api/v1/configmaps?watch=1";
     let mut own = watch(&plane, TENANT, path).await;
-    let expires_at = plane.replica.cluster_time_ms() + 700;
-    let record = json!({"kind": "limited", "tenant_id": "t1", "key_id": "k9", "role": "owner", "created_at": 0,
-        "expires_at_cluster_ms": expires_at});
-    let key = Key::new("", "quilt.sh", "credentials", "", Digest::of("qk_short").as_str()).expect("a key");
-    let txn = Txn::new(Vec::new(), vec![Op::put(&key, record.to_string())]);
-    plane.replica.propose(txn, Duration::from_secs(10)).await.expect("stored");
 
-    let mut short = watch(&plane, "qk_short", path).await;
+    let (mut short, expires_at) = Box::pin(watch_with_expiring_key(&plane, path)).await;
     assert_refusal(short.next().await.as_ref(), 401);
     assert!(plane.replica.cluster_time_ms() >= expires_at);
     assert!(short.ends().await);

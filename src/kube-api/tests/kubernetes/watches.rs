@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Wake, Waker};
+use std::time::{Duration, Instant};
 
 use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
@@ -96,11 +97,25 @@ async fn objects_enter_and_leave_a_selection() {
 /// With `sendInitialEvents` a bookmark marks the end of the initial state. Another one precedes the end of the stream.
 #[tokio::test]
 async fn a_bookmark_ends_the_initial_events() {
+    for timeout_secs in [3, 6, 12] {
+        let is_conclusive = Box::pin(check_bookmarks(timeout_secs)).await;
+        if is_conclusive {
+            return;
+        }
+    }
+
+    panic!("no change arrived before the last bookmark was due");
+}
+
+/// Checks both bookmarks of a watch with this timeout, and a change between them. Returns false if the machine was so
+/// slow that the last bookmark, which is due 2 s before the timeout, could precede the change.
+async fn check_bookmarks(timeout_secs: u64) -> bool {
     let plane = Plane::start().await;
     plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
 
+    let last_bookmark_due = Instant::now() + Duration::from_secs(timeout_secs - 2);
     let query = "watch=1&sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan";
-    let mut watch = plane.watch(&format!("{CONFIG_MAPS}?{query}&timeoutSeconds=3")).await;
+    let mut watch = plane.watch(&format!("{CONFIG_MAPS}?{query}&timeoutSeconds={timeout_secs}")).await;
     assert_eq!(watch.named().await, pair("ADDED", "a"));
     let mark = watch.next().await.expect("an event");
     assert_eq!(mark["type"], "BOOKMARK");
@@ -108,7 +123,12 @@ async fn a_bookmark_ends_the_initial_events() {
     assert_eq!(mark["object"]["kind"], "ConfigMap");
 
     plane.post(CONFIG_MAPS, &config_map("b")).await.expect(201);
-    assert_eq!(watch.named().await, pair("ADDED", "b"));
+    let change = watch.named().await;
+    if Instant::now() >= last_bookmark_due {
+        return false;
+    }
+
+    assert_eq!(change, pair("ADDED", "b"));
     let last = watch.next().await.expect("an event");
     assert_eq!(last["type"], "BOOKMARK");
 
@@ -119,6 +139,8 @@ async fn a_bookmark_ends_the_initial_events() {
 
     let refused = plane.get(&format!("{CONFIG_MAPS}?watch=1&sendInitialEvents=true")).await;
     refused.refusal(422, "Invalid");
+
+    true
 }
 
 /// Only the first event of a Table has column definitions. The old `/watch/` path works.
