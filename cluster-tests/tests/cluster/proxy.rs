@@ -1,4 +1,4 @@
-//! Each fault of the proxy, as both ends of a connection see it.
+//! Tests the TCP proxy that injects network faults: each fault, as both ends of a connection see it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,30 +17,35 @@ const LONG: Duration = Duration::from_secs(20);
 /// Longer than anything in flight needs on loopback.
 const SILENCE: Duration = Duration::from_millis(300);
 
-struct Line {
+/// A listener at `B`, and a proxy through which `A` connects to it.
+struct ProxiedListener {
     network: Network,
     proxy: SocketAddr,
     listener: TcpListener,
 }
 
-impl Line {
+impl ProxiedListener {
     async fn new() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let network = Network::new(7);
         let free = "127.0.0.1:0".parse()?;
         let proxy = network.proxy(free, Dialling::From(A), B, listener.local_addr()?).await?;
+
         Ok(Self { network, proxy, listener })
     }
 
+    /// Opens a connection through the proxy, and returns the ends of `A` and of `B`.
     async fn connect(&self) -> Result<(TcpStream, TcpStream)> {
         let (dialled, accepted) = tokio::join!(TcpStream::connect(self.proxy), self.listener.accept());
         Ok((dialled?, accepted?.0))
     }
 
+    /// The direction from `A` to `B`.
     fn up(&self) -> Arc<Link> {
         self.network.link(A, B)
     }
 
+    /// The direction from `B` to `A`.
     fn down(&self) -> Arc<Link> {
         self.network.link(B, A)
     }
@@ -59,39 +64,45 @@ async fn is_silent(from: &mut TcpStream) -> bool {
 /// Bytes pass unchanged in both directions, and so does the end of one direction.
 #[tokio::test]
 async fn passes() -> Result<()> {
-    let line = Line::new().await?;
+    let line = ProxiedListener::new().await?;
     let (mut a, mut b) = line.connect().await?;
+
     let much: Vec<u8> = (0..200_000_u32).flat_map(u32::to_le_bytes).collect();
     let (sent, got) = tokio::join!(a.write_all(&much), read(&mut b, much.len()));
     sent?;
     ensure!(got? == much);
+
     a.shutdown().await?;
     ensure!(b.read(&mut [0]).await? == 0);
     b.write_all(b"still").await?;
     ensure!(read(&mut a, 5).await? == b"still");
-    ensure!(line.up().passed().bytes == much.len() as u64 && line.down().passed().bytes == 5);
+
+    ensure!(line.up().passed().bytes == much.len() as u64);
+    ensure!(line.down().passed().bytes == 5);
     Ok(())
 }
 
 /// A delay applies to one direction and keeps the order.
 #[tokio::test]
 async fn delays_one_direction() -> Result<()> {
-    let line = Line::new().await?;
+    let line = ProxiedListener::new().await?;
     let (mut a, mut b) = line.connect().await?;
     let delay = Duration::from_millis(200);
     let jitter = Duration::from_millis(50);
     line.up().set(Shape { delay, jitter, ..Shape::default() });
+
     let sent = Instant::now();
     for n in 0..20_u8 {
         a.write_all(&[n]).await?;
         tokio::task::yield_now().await;
     }
     ensure!(read(&mut b, 20).await? == (0..20).collect::<Vec<u8>>());
-    ensure!(sent.elapsed() >= delay && line.up().passed().slowed >= 20);
-    let sent = Instant::now();
+    ensure!(sent.elapsed() >= delay);
+    ensure!(line.up().passed().slowed >= 20);
+
     b.write_all(b"x").await?;
     read(&mut a, 1).await?;
-    ensure!(sent.elapsed() < delay, "the other direction is as late");
+    ensure!(line.down().passed().slowed == 0, "the other direction is as late");
     Ok(())
 }
 
@@ -99,13 +110,16 @@ async fn delays_one_direction() -> Result<()> {
 /// works.
 #[tokio::test]
 async fn stalls_one_direction() -> Result<()> {
-    let line = Line::new().await?;
+    let line = ProxiedListener::new().await?;
     let (mut a, mut b) = line.connect().await?;
     line.up().stall();
+
     a.write_all(b"lost?").await?;
     b.write_all(b"heard").await?;
     ensure!(read(&mut a, 5).await? == b"heard");
-    ensure!(is_silent(&mut b).await && line.up().passed().held >= 5);
+    ensure!(is_silent(&mut b).await);
+    ensure!(line.up().passed().held >= 5);
+
     line.up().heal();
     ensure!(read(&mut b, 5).await? == b"lost?");
     Ok(())
@@ -114,13 +128,17 @@ async fn stalls_one_direction() -> Result<()> {
 /// A stalled direction also holds back the end of a connection, and new connections are not made.
 #[tokio::test]
 async fn a_stall_hides_the_end() -> Result<()> {
-    let line = Line::new().await?;
+    let line = ProxiedListener::new().await?;
     let (a, mut b) = line.connect().await?;
+
     line.up().stall();
     drop(a);
     ensure!(is_silent(&mut b).await);
+
     let _dialled = TcpStream::connect(line.proxy).await?;
-    ensure!(tokio::time::timeout(SILENCE, line.listener.accept()).await.is_err() && line.up().passed().dials_held == 1);
+    ensure!(tokio::time::timeout(SILENCE, line.listener.accept()).await.is_err());
+    ensure!(line.up().passed().dials_held == 1);
+
     line.network.heal();
     ensure!(b.read(&mut [0]).await.is_ok_and(|count| count == 0));
     tokio::time::timeout(LONG, line.listener.accept()).await??;
@@ -130,22 +148,25 @@ async fn a_stall_hides_the_end() -> Result<()> {
 /// A link with limited bandwidth is as slow as configured.
 #[tokio::test]
 async fn is_narrow() -> Result<()> {
-    let line = Line::new().await?;
+    let line = ProxiedListener::new().await?;
     let (mut a, mut b) = line.connect().await?;
     line.up().set(Shape { bytes_per_second: Some(100_000), ..Shape::default() });
+
     let begun = Instant::now();
     let bytes = vec![1; 40_000];
     let (sent, got) = tokio::join!(a.write_all(&bytes), read(&mut b, 40_000));
     sent?;
     got?;
     let took = begun.elapsed();
-    ensure!(took >= Duration::from_millis(390) && took < Duration::from_secs(5), "it took {took:?}");
+
+    ensure!(took >= Duration::from_millis(390), "it took {took:?}");
+    ensure!(took < Duration::from_secs(5), "it took {took:?}");
     Ok(())
 }
 
 #[tokio::test]
 async fn connections_share_the_bandwidth() -> Result<()> {
-    let line = Line::new().await?;
+    let line = ProxiedListener::new().await?;
     let mut connections = [line.connect().await?, line.connect().await?];
     line.up().set(Shape { bytes_per_second: Some(100_000), ..Shape::default() });
 
@@ -163,7 +184,7 @@ async fn connections_share_the_bandwidth() -> Result<()> {
 
 #[tokio::test]
 async fn a_large_packet_stalls_only_its_connection() -> Result<()> {
-    let line = Line::new().await?;
+    let line = ProxiedListener::new().await?;
     line.up().set(Shape { packet_bytes_max: Some(100), ..Shape::default() });
     let (mut stalled, mut waiting) = line.connect().await?;
     stalled.write_all(&[1; 101]).await?;
@@ -183,16 +204,18 @@ async fn a_large_packet_stalls_only_its_connection() -> Result<()> {
 /// Both ends of a reset connection get a reset, and the next connection works.
 #[tokio::test]
 async fn resets() -> Result<()> {
-    let line = Line::new().await?;
+    let line = ProxiedListener::new().await?;
     let (mut a, mut b) = line.connect().await?;
     a.write_all(b"x").await?;
     read(&mut b, 1).await?;
+
     line.down().reset();
     for end in [&mut a, &mut b] {
         let error = tokio::time::timeout(LONG, end.read(&mut [0])).await?.expect_err("an end was reset");
         ensure!(error.kind() == std::io::ErrorKind::ConnectionReset, "{error}");
     }
     ensure!(line.down().passed().resets == 1);
+
     let (mut a, mut b) = line.connect().await?;
     a.write_all(b"y").await?;
     ensure!(read(&mut b, 1).await? == b"y");
@@ -202,14 +225,16 @@ async fn resets() -> Result<()> {
 /// After a half-close, one end reads the end of the stream and can still send.
 #[tokio::test]
 async fn half_closes() -> Result<()> {
-    let line = Line::new().await?;
+    let line = ProxiedListener::new().await?;
     let (mut a, mut b) = line.connect().await?;
     a.write_all(b"x").await?;
     read(&mut b, 1).await?;
+
     line.up().half_close();
     ensure!(tokio::time::timeout(LONG, b.read(&mut [0])).await?? == 0);
     b.write_all(b"heard").await?;
     ensure!(read(&mut a, 5).await? == b"heard");
+
     a.write_all(b"lost").await?;
     ensure!(line.up().passed().half_closes == 1);
     Ok(())
@@ -218,34 +243,37 @@ async fn half_closes() -> Result<()> {
 /// Exactly the requested byte is changed, once.
 #[tokio::test]
 async fn corrupts_one_byte() -> Result<()> {
-    let line = Line::new().await?;
+    let line = ProxiedListener::new().await?;
     let (mut a, mut b) = line.connect().await?;
     line.up().corrupt(150);
+
     let zeroes = vec![0; 100];
     let mut got = Vec::new();
     for _ in 0..3 {
         a.write_all(&zeroes).await?;
         got.extend(read(&mut b, 100).await?);
     }
+
     let changed: Vec<usize> = got.iter().enumerate().filter(|(_, byte)| **byte != 0).map(|(at, _)| at).collect();
     ensure!(changed == [150], "{changed:?}");
     ensure!(line.up().passed().corrupted == 1);
     Ok(())
 }
 
-/// If nobody listens, the client gets an error at once.
+/// If no server listens behind the proxy, the client gets an error at once.
 #[tokio::test]
 async fn nobody_listens() -> Result<()> {
-    let line = Line::new().await?;
-    let Line { network: _kept, proxy, listener } = line;
+    let line = ProxiedListener::new().await?;
+    let ProxiedListener { network: _kept, proxy, listener } = line;
     drop(listener);
+
     let mut a = TcpStream::connect(proxy).await?;
     let read = tokio::time::timeout(LONG, a.read(&mut [0])).await?;
     ensure!(read.is_err(), "an end, not an error: {read:?}");
     Ok(())
 }
 
-/// In front of all replicas, the proxy applies the links of the process that connects.
+/// A proxy that all replicas connect to applies the link of the replica whose process has connected.
 #[tokio::test]
 async fn knows_who_dials() -> Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -254,11 +282,13 @@ async fn knows_who_dials() -> Result<()> {
     // Without a process, B would count as dead.
     network.owners().set(1, 1);
     let proxy = network.proxy("127.0.0.1:0".parse()?, Dialling::Replicas, B, listener.local_addr()?).await?;
+
     let (a, b) = tokio::join!(TcpStream::connect(proxy), listener.accept());
     let mut a = a?;
     let mut b = b?.0;
     a.write_all(b"abc").await?;
     read(&mut b, 3).await?;
+
     ensure!(network.link(Place::Replica(5), B).passed().bytes == 3);
     Ok(())
 }

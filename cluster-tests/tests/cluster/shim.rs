@@ -1,4 +1,5 @@
-//! The shim between a process and its disk and clock, tested with ordinary programs. Each fault has its effect on them.
+//! Tests the fault shim: a library that is preloaded into a process to inject faults of its disk and clock. The tests
+//! run ordinary programs such as `dd` and `date` under it, and check that each fault has its effect.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,12 +14,13 @@ use cluster_tests::wait::until;
 use quilt_test_support::Rng;
 use tempfile::TempDir;
 
-struct Bench {
+/// A shim, and the temporary directory whose subdirectory `data` it affects.
+struct ShimmedDirectory {
     directory: TempDir,
     shim: Shim,
 }
 
-impl Bench {
+impl ShimmedDirectory {
     fn new() -> Result<Self> {
         let directory = tempfile::tempdir()?;
         fs::create_dir(directory.path().join("data"))?;
@@ -59,15 +61,18 @@ enum Sync {
 /// A power cut leaves what was synced of each file, also of a renamed one, and all of a file that existed before.
 #[test]
 fn a_power_cut_drops_what_was_not_synced() -> Result<()> {
-    let bench = Bench::new()?;
+    let bench = ShimmedDirectory::new()?;
     ensure!(bench.append("log", 100, Sync::Yes)?.status.success());
     ensure!(bench.append("log", 50, Sync::No)?.status.success());
     ensure!(bench.append("never", 70, Sync::No)?.status.success());
     fs::rename(bench.file("log"), bench.file("renamed"))?;
     ensure!(bench.shim.syncs()? == 1);
+
     let dropped = bench.shim.power_cut(Tail::Dropped, &mut Rng::new(1))?;
-    ensure!((bench.length("renamed"), bench.length("never")) == (100, 0), "{dropped:?}");
-    ensure!((dropped.files, dropped.bytes) == (2, 120), "{dropped:?}");
+    ensure!(bench.length("renamed") == 100, "{dropped:?}");
+    ensure!(bench.length("never") == 0, "{dropped:?}");
+    ensure!(dropped.files == 2, "{dropped:?}");
+    ensure!(dropped.bytes == 120, "{dropped:?}");
     ensure!(fs::read_to_string(bench.file("before"))? == "was there before");
     ensure!(bench.shim.power_cut(Tail::Dropped, &mut Rng::new(1))?.files == 0, "what survived is durable");
     Ok(())
@@ -76,26 +81,29 @@ fn a_power_cut_drops_what_was_not_synced() -> Result<()> {
 /// A torn file keeps everything that was synced and a part of the rest.
 #[test]
 fn a_torn_write_keeps_what_was_synced() -> Result<()> {
-    let bench = Bench::new()?;
+    let bench = ShimmedDirectory::new()?;
     ensure!(bench.append("log", 1_000, Sync::Yes)?.status.success());
     ensure!(bench.append("log", 9_000, Sync::No)?.status.success());
     let whole = fs::read(bench.file("log"))?;
+
     bench.shim.power_cut(Tail::Torn, &mut Rng::new(3))?;
     let left = fs::read(bench.file("log"))?;
     ensure!((1_000..10_000).contains(&left.len()) && left[..1_000] == whole[..1_000], "{} bytes are left", left.len());
     Ok(())
 }
 
-/// Only the n-th sync fails. What it should have made durable stays lost, even if later syncs succeed.
+/// Only the n-th sync fails. The data that it should have made durable stays lost, even if later syncs succeed.
 #[test]
 fn a_failed_sync_loses_data() -> Result<()> {
-    let bench = Bench::new()?;
+    let bench = ShimmedDirectory::new()?;
     bench.shim.fail_sync(2)?;
+
     ensure!(bench.append("log", 10, Sync::Yes)?.status.success());
     let failed = bench.append("log", 10, Sync::Yes)?;
     ensure!(!failed.status.success() && String::from_utf8_lossy(&failed.stderr).contains("Input/output error"));
     ensure!(bench.append("log", 10, Sync::Yes)?.status.success());
     ensure!(bench.length("log") == 30);
+
     bench.shim.power_cut(Tail::Dropped, &mut Rng::new(1))?;
     ensure!(bench.length("log") == 10);
     Ok(())
@@ -104,13 +112,15 @@ fn a_failed_sync_loses_data() -> Result<()> {
 /// A full disk refuses what does not fit, and accepts it once there is space. Other directories are not affected.
 #[test]
 fn a_full_disk_refuses() -> Result<()> {
-    let bench = Bench::new()?;
+    let bench = ShimmedDirectory::new()?;
     bench.shim.leave_space(100)?;
     ensure!(bench.append("log", 90, Sync::No)?.status.success());
+
     let refused = bench.append("log", 90, Sync::No)?;
     ensure!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("No space left"));
     ensure!(bench.length("log") == 100);
     ensure!(bench.run("dd", &["if=/dev/zero", "of=elsewhere", "bs=1000", "count=1"])?.status.success());
+
     bench.shim.heal()?;
     ensure!(bench.append("log", 90, Sync::No)?.status.success());
     Ok(())
@@ -118,8 +128,9 @@ fn a_full_disk_refuses() -> Result<()> {
 
 #[test]
 fn a_slow_disk_is_slow() -> Result<()> {
-    let bench = Bench::new()?;
+    let bench = ShimmedDirectory::new()?;
     bench.shim.slow_syncs(Duration::from_millis(300))?;
+
     let begun = Instant::now();
     ensure!(bench.append("log", 10, Sync::Yes)?.status.success());
     ensure!(begun.elapsed() >= Duration::from_millis(300));
@@ -129,38 +140,57 @@ fn a_slow_disk_is_slow() -> Result<()> {
 /// The wall clock jumps, stops and drifts, and is right again in the end.
 #[test]
 fn clocks_are_wrong() -> Result<()> {
-    let bench = Bench::new()?;
+    let bench = ShimmedDirectory::new()?;
     let shown =
         || -> Result<f64> { Ok(String::from_utf8(bench.run("date", &["+%s.%N"])?.stdout)?.trim().parse::<f64>()?) };
     let truth = || SystemTime::now().duration_since(UNIX_EPOCH).map(|since| since.as_secs_f64());
-    let off = || -> Result<f64> { Ok(shown()? - truth()?) };
-    ensure!(off()?.abs() < 5.0);
+    // `date` reads its clock between two readings of the true clock, which bound its offset however slow the machine
+    // is.
+    let measure_offset = || -> Result<(f64, f64)> {
+        let before = truth()?;
+        let shown = shown()?;
+        let after = truth()?;
+        Ok((shown - after, shown - before))
+    };
+    let check_offset = |expected: f64| -> Result<()> {
+        let (least, most) = measure_offset()?;
+        ensure!((least - 1.0..most + 1.0).contains(&expected), "off by {least} to {most} s instead of {expected}");
+        Ok(())
+    };
+    check_offset(0.0)?;
+
     bench.shim.set_clock(Some(Clock::Jump(86_400)))?;
-    ensure!((off()? - 86_400.0).abs() < 5.0);
+    check_offset(86_400.0)?;
     bench.shim.set_clock(Some(Clock::Jump(-86_400)))?;
-    ensure!((off()? + 86_400.0).abs() < 5.0);
+    check_offset(-86_400.0)?;
+
     bench.shim.set_clock(Some(Clock::Frozen))?;
     let stands = shown()?;
     std::thread::sleep(Duration::from_millis(200));
     ensure!((shown()? - stands).abs() < 0.000_1);
+
     bench.shim.set_clock(Some(Clock::Drift(1_000)))?;
     std::thread::sleep(Duration::from_millis(500));
-    ensure!(off()? > 4.0, "ten times as fast for half a second, off by {}", off()?);
+    let (_, most) = measure_offset()?;
+    ensure!(most > 4.0, "ten times as fast for half a second, off by {most}");
+
     bench.shim.set_clock(None)?;
-    ensure!(off()?.abs() < 5.0);
+    check_offset(0.0)?;
     Ok(())
 }
 
-/// The harness can tell whether a process runs with the shim.
+/// The tests can detect whether a process runs with the shim.
 #[test]
 fn the_shim_can_be_detected() -> Result<()> {
-    let bench = Bench::new()?;
+    let bench = ShimmedDirectory::new()?;
     ensure!(bench.shim.check_loaded(1).is_err());
+
     let mut child = Command::new("sleep").arg("60").envs(bench.shim.environment()).spawn()?;
     let begun = Instant::now();
     while bench.shim.check_loaded(child.id()).is_err() && begun.elapsed() < Duration::from_secs(20) {
         std::thread::sleep(Duration::from_millis(10));
     }
+
     let loaded = bench.shim.check_loaded(child.id());
     child.kill()?;
     child.wait()?;
@@ -178,7 +208,7 @@ async fn calls_hang() -> Result<()> {
         (Calls::ReadsAndSyncs, "cat /proc/self/stat".to_owned(), sync("log")),
         (Calls::Flushes, format!("{read} && {}", sync("1.sst")), sync("state/1/1.sst")),
     ] {
-        let bench = Bench::new()?;
+        let bench = ShimmedDirectory::new()?;
         fs::create_dir_all(bench.file("state/1"))?;
         bench.shim.hang_calls(calls)?;
         ensure!(bench.run("sh", &["-c", &returns])?.status.success(), "{returns}");
