@@ -1,5 +1,6 @@
-//! Reads the README and the pages below `docs/`, and finds their commands in fenced `sh` blocks. It reports commands in
-//! other places, since they would not be tested. An `output` block shows what the `sh` block before it prints.
+//! Reads the README and the pages below `docs/`, and finds their commands in fenced `sh` blocks, so that tests can run
+//! them. Commands in other places are reported as *complaints*, since they would not be tested. An `output` block shows
+//! what the `sh` block before it prints.
 
 use std::path::Path;
 
@@ -26,28 +27,30 @@ pub const DELETED_NAMESPACE: &str = "docs/operate/undo.md#..undo-a-command";
 const COMMANDS: &[&str] =
     &["$", "quiltd", "kubectl", "curl", "cargo", "export", "sudo", "apt-get", "systemctl", "kill", "scp", "ssh"];
 
-/// The other languages that fenced blocks may have.
-const READ: &[&str] = &["text", "json", "yaml", "toml", "rust", "proto", "mermaid"];
+/// The languages of fenced blocks that are only read, not run.
+const READ_ONLY_LANGUAGES: &[&str] = &["text", "json", "yaml", "toml", "rust", "proto", "mermaid"];
 
+/// The commands of one Markdown page.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Page {
-    /// Relative to the root of the repository.
+    /// The page's path, relative to the root of the repository.
     pub name: String,
-    /// In order.
+    /// The `sh` blocks, in the page's order.
     pub blocks: Vec<Block>,
 }
 
+/// One fenced `sh` block.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Block {
-    /// The line of its first command, from 1.
+    /// The line number of the block's first command, counted from 1.
     pub line: usize,
-    /// Without the indentation of the fence.
+    /// The commands, without the indentation of the fence.
     pub text: String,
-    /// What it must print, see [`matches_output`].
+    /// The text that the commands must print, see [`matches_output`].
     pub output: Option<String>,
 }
 
-/// Stands for any text within a line. Alone in a line, it stands for any number of lines.
+/// The wildcard of `output` blocks. It matches any text within a line, or any number of lines if it stands alone.
 const ANY: &str = "…";
 
 /// Whether a block has printed what the page shows. Empty lines and the number of spaces between words do not count.
@@ -68,17 +71,18 @@ fn matches_lines(shown: &[String], printed: &[String]) -> bool {
     }
 }
 
-/// Whether a text is as a pattern in which `any` stands for any text.
+/// Whether a text matches a pattern whose wildcard is `any`.
 pub(crate) fn matches_text(text: &str, pattern: &str, any: &str) -> bool {
     let Some((start, pattern)) = pattern.split_once(any) else { return text == pattern };
     let (middle, end) = pattern.rsplit_once(any).unwrap_or(("", pattern));
+
     let between = text.strip_prefix(start).and_then(|rest| rest.strip_suffix(end));
     between
         .and_then(|between| middle.split(any).try_fold(between, |rest, part| Some(rest.split_once(part)?.1)))
         .is_some()
 }
 
-/// Reads all pages, the README first, and returns what is wrong in them.
+/// Reads all pages, the README first, and returns them with the complaints about them.
 pub fn all(root: &Path) -> Result<(Vec<Page>, Vec<String>)> {
     let mut names = Vec::new();
     for path in crate::files::walk(&root.join("docs"))? {
@@ -88,6 +92,7 @@ pub fn all(root: &Path) -> Result<(Vec<Page>, Vec<String>)> {
     }
     names.sort();
     names.insert(0, "README.md".to_owned());
+
     let mut pages = Vec::new();
     let mut complaints = Vec::new();
     for name in names {
@@ -96,6 +101,7 @@ pub fn all(root: &Path) -> Result<(Vec<Page>, Vec<String>)> {
         pages.push(page);
         complaints.extend(wrong);
     }
+
     Ok((pages, complaints))
 }
 
@@ -141,14 +147,16 @@ fn read_part(name: &str, text: &str, range: &str) -> Result<Page> {
         line.with_context(|| format!("{name} has no heading for #{anchor}"))
     };
     let lines = find_line(from, 0)?..find_line(to, usize::MAX)?;
+
     let (mut page, complaints) = read(name, text);
     ensure!(complaints.is_empty(), "{}", complaints.join("\n"));
+
     page.blocks.retain(|block| lines.contains(&block.line));
     ensure!(!page.blocks.is_empty(), "{name}#{range} has no commands");
     Ok(page)
 }
 
-/// The anchor of a line that is the heading of a section.
+/// Returns the anchor of a line, if the line is the heading of a section.
 fn make_anchor(line: &str) -> Option<String> {
     let title = line.strip_prefix("##")?.trim_start_matches('#').strip_prefix(' ')?;
     Some(title.to_lowercase().replace(' ', "-").replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), ""))
@@ -160,14 +168,16 @@ pub fn read(name: &str, text: &str) -> (Page, Vec<String>) {
     let mut page = Page { name: name.to_owned(), blocks: Vec::new() };
     let mut complaints = Vec::new();
     let mut open: Option<Fence> = None;
+
     for (number, line) in text.lines().enumerate() {
         let at = number + 1;
         let marks = line.trim_start().chars().take_while(|c| *c == '`').count();
         match &mut open {
             Some(fence) if marks >= fence.marks && line.trim().chars().all(|c| c == '`') => {
-                if let Some(block) = open.take().and_then(|fence| fence.block) {
+                if let Some(block) = fence.block.take() {
                     page.blocks.push(block);
                 }
+                open = None;
             }
             Some(Fence { is_output: true, .. }) => {
                 if let Some(output) = page.blocks.last_mut().and_then(|block| block.output.as_mut()) {
@@ -176,17 +186,10 @@ pub fn read(name: &str, text: &str) -> (Page, Vec<String>) {
             }
             Some(fence) => match &mut fence.block {
                 Some(block) => {
-                    if takes_input(line) {
-                        complaints.push(format!("{name}:{at}: ssh reads the commands after it if the block is piped into a shell: use ssh -n"));
-                    }
-                    if line.contains("|| [ $?") {
-                        complaints.push(format!(
-                            "{name}:{at}: this also passes if the command succeeds: print $? and show the output"
-                        ));
-                    }
-                    block
-                        .text
-                        .push_str(line.get(fence.indent.min(line.len() - line.trim_start().len())..).unwrap_or(line));
+                    complaints.extend(find_flaws(line).into_iter().map(|flaw| format!("{name}:{at}: {flaw}")));
+
+                    let indent = fence.indent.min(measure_indent(line));
+                    block.text.push_str(line.get(indent..).unwrap_or(line));
                     block.text.push('\n');
                 }
                 None if is_command(line) => {
@@ -198,17 +201,19 @@ pub fn read(name: &str, text: &str) -> (Page, Vec<String>) {
                 let language = line.trim().trim_start_matches('`').trim();
                 let runs = language == "sh";
                 let is_output = language == "output";
+
                 if is_output {
                     match page.blocks.last_mut().filter(|block| block.output.is_none()) {
                         Some(block) => block.output = Some(String::new()),
                         None => complaints.push(format!("{name}:{at}: this output belongs to no ```sh block")),
                     }
-                } else if !runs && !READ.contains(&language) {
-                    let known = READ.join(", ");
+                } else if !runs && !READ_ONLY_LANGUAGES.contains(&language) {
+                    let known = READ_ONLY_LANGUAGES.join(", ");
                     complaints.push(format!("{name}:{at}: ```{language} is not tested: use ```sh, or one of {known}"));
                 }
+
                 let block = runs.then(|| Block { line: at + 1, ..Block::default() });
-                open = Some(Fence { marks, indent: line.len() - line.trim_start().len(), block, is_output });
+                open = Some(Fence { marks, indent: measure_indent(line), block, is_output });
             }
             None if line.starts_with("    ") && is_command(line) => {
                 complaints.push(format!("{name}:{at}: this command is not tested: put it into a ```sh block"));
@@ -216,21 +221,41 @@ pub fn read(name: &str, text: &str) -> (Page, Vec<String>) {
             None => {}
         }
     }
+
     if open.is_some() {
         complaints.push(format!("{name}: its last block is not closed"));
     }
     (page, complaints)
 }
 
+/// A fenced block whose end has not been read yet.
 struct Fence {
+    /// The number of backticks that opened the block.
     marks: usize,
     indent: usize,
+    /// The commands so far, if this is an `sh` block.
     block: Option<Block>,
     is_output: bool,
 }
 
+fn measure_indent(line: &str) -> usize {
+    line.len() - line.trim_start().len()
+}
+
+/// Returns the reasons why a line of an `sh` block would hide a failure or swallow other lines.
+fn find_flaws(line: &str) -> Vec<&'static str> {
+    let mut flaws = Vec::new();
+    if has_ssh_reading_stdin(line) {
+        flaws.push("ssh reads the commands after it if the block is piped into a shell: use ssh -n");
+    }
+    if line.contains("|| [ $?") {
+        flaws.push("this also passes if the command succeeds: print $? and show the output");
+    }
+    flaws
+}
+
 /// Whether a line starts ssh so that it reads the input of the shell.
-fn takes_input(line: &str) -> bool {
+fn has_ssh_reading_stdin(line: &str) -> bool {
     let mut words = line.split(|c: char| c.is_whitespace() || "(;`".contains(c)).skip_while(|word| *word != "ssh");
     let is_redirected = line.split_whitespace().nth_back(1) == Some("<") && !line.ends_with(['\'', '"']);
     let has_own_input = line.contains("<<") || line.contains(" | ssh ") || is_redirected;
@@ -242,6 +267,7 @@ fn is_command(line: &str) -> bool {
     let Some(first) = words.next() else { return false };
     // A program's name alone or before a column is not a command, since tables and directory listings have such lines.
     let has_arguments = words.next().is_some() && !line.trim_start().contains("  ");
+
     first.starts_with("./") || (COMMANDS.contains(&first) && has_arguments)
 }
 
@@ -256,6 +282,7 @@ mod tests {
             let page = read_part("a.md", text, range).expect("a part");
             assert_eq!(page.blocks.iter().map(|block| block.text.trim()).collect::<String>(), commands);
         }
+
         for wrong in ["c", "missing..", "..missing", "c..the-b", "end.."] {
             assert!(read_part("a.md", text, wrong).is_err(), "{wrong}");
         }
@@ -268,6 +295,7 @@ mod tests {
             let page = read_section("a.md", text, anchor).expect("a section");
             assert_eq!(page.blocks.iter().map(|block| block.text.trim()).collect::<String>(), commands);
         }
+
         for wrong in ["prose", "missing"] {
             assert!(read_section("a.md", text, wrong).is_err(), "{wrong}");
         }
@@ -283,6 +311,7 @@ mod tests {
             Block { line: 4, text: "echo one\necho two\n".into(), output: None },
             Block { line: 11, text: "cat <<E\n  in\nE\n".into(), output: Some("  in\n".into()) },
         ];
+
         assert_eq!(page, Page { name: "a.md".into(), blocks });
     }
 

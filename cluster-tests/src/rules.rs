@@ -28,22 +28,23 @@ const API_PORT: u16 = 6443;
 const HTTP_PORT: u16 = 8080;
 
 /// Commands that run until they are stopped.
-const STAY: &[&str] = &["./scripts/dev", "quiltd dev", "quiltd server", "quiltd agent", "quiltd proxy", "quiltd ui"];
+const LONG_RUNNING: &[&str] =
+    &["./scripts/dev", "quiltd dev", "quiltd server", "quiltd agent", "quiltd proxy", "quiltd ui"];
 
-/// It runs all tests, including this one.
+/// The script that runs all tests, including the tests of the pages.
 const GATE: &str = "./scripts/test";
 
 /// The paths and addresses of one run.
 #[derive(Debug, Clone)]
 pub struct Places {
-    /// Stands for `/`, where pages write there.
+    /// The directory that replaces `/` in the paths that pages write to.
     pub root: PathBuf,
     pub quiltd: PathBuf,
-    /// Built beside it.
+    /// The program `xtask`, which is built beside `quiltd`.
     pub xtask: PathBuf,
-    /// Built beside it.
+    /// The program `chaos`, which is built beside `quiltd`.
     pub chaos: PathBuf,
-    /// The clone, if its scripts find there what was built for this run.
+    /// The clone of the repository, if its scripts would use the programs that were built for this run.
     pub clone: Option<PathBuf>,
     /// The first three bytes of the hosts' addresses.
     pub network: String,
@@ -54,10 +55,11 @@ pub struct Places {
 /// How a block is run.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// In the page's shell.
+    /// The commands are typed into the page's shell.
     Typed(String),
-    /// In a terminal of its own.
+    /// The command runs in a terminal of its own.
     Terminal(Terminal),
+    /// The block is `./scripts/test`, which is not run, since it would start this test again.
     Gate,
 }
 
@@ -65,7 +67,7 @@ pub enum Step {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Terminal {
     pub command: String,
-    /// The directory, if it is not that of the other commands.
+    /// The working directory, if it differs from that of the page's shell.
     pub at: Option<PathBuf>,
     pub awaits: Awaits,
 }
@@ -73,44 +75,31 @@ pub struct Terminal {
 /// What a reader waits for before the next command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Awaits {
-    /// Nothing, since the next commands wait.
+    /// Nothing, since the next commands do their own waiting.
     Nothing,
     /// The line `ready` of `quiltd dev`.
     Ready,
 }
 
+/// Decides how a block is run, and adapts its commands.
 pub fn step(block: &Block, places: &Places) -> Result<Step> {
     let lines = logical_lines(&block.text);
     if let [line] = lines.as_slice() {
-        if begins(line, GATE) {
+        if starts_with_command(line, GATE) {
             return Ok(Step::Gate);
         }
-        if stays(line) {
+        if is_long_running(line) {
             return Ok(Step::Terminal(terminal(line, places)?));
         }
     }
-    if let Some(line) = lines.iter().find(|line| stays(line) || begins(line, GATE)) {
+    if let Some(line) = lines.iter().find(|line| is_long_running(line) || starts_with_command(line, GATE)) {
         bail!("`{line}` runs until it is stopped or takes minutes: a block of its own");
     }
+
     let mut text = String::new();
     for line in block.text.lines() {
-        let typed = match line.strip_prefix("cargo xtask") {
-            Some(rest) => format!("'{}'{rest} --help", places.xtask.display()),
-            None => match line.strip_prefix("./scripts/chaos") {
-                Some(rest) => format!(
-                    "QUILTD_BIN='{}' QUILTD_FAULT_SHIM='{}' '{}'{}",
-                    places.quiltd.display(),
-                    places.chaos.with_file_name("libquilt_fault_shim.so").display(),
-                    places.chaos.display(),
-                    places.substitute(rest).replace(" --yes", "")
-                ),
-                None if begins(line, "cargo build") || begins(line, "cargo test") => {
-                    format!("mkdir -p target/release; ln -sf '{}' target/release/", places.quiltd.display())
-                }
-                None => places.substitute(line),
-            },
-        };
-        if line.ends_with('\\') && begins(line, "cargo xtask") {
+        let typed = adapt_line(line, places);
+        if line.ends_with('\\') && starts_with_command(line, "cargo xtask") {
             bail!("`{line}` continues in the next line, which no rule supports");
         }
         writeln!(text, "{typed}")?;
@@ -118,11 +107,30 @@ pub fn step(block: &Block, places: &Places) -> Result<Step> {
     Ok(Step::Typed(text))
 }
 
-/// Adapts a page to hosts, which have no clone. `./scripts/dev` becomes `quiltd dev` with their registry as the mirror. It
-/// runs in the background as the process `$dev`, and writes to `dev.log`.
+/// Returns the text that is typed for one line of a block.
+fn adapt_line(line: &str, places: &Places) -> String {
+    if let Some(rest) = line.strip_prefix("cargo xtask") {
+        format!("'{}'{rest} --help", places.xtask.display())
+    } else if let Some(rest) = line.strip_prefix("./scripts/chaos") {
+        format!(
+            "QUILTD_BIN='{}' QUILTD_FAULT_SHIM='{}' '{}'{}",
+            places.quiltd.display(),
+            places.chaos.with_file_name("libquilt_fault_shim.so").display(),
+            places.chaos.display(),
+            places.substitute(rest).replace(" --yes", "")
+        )
+    } else if starts_with_command(line, "cargo build") || starts_with_command(line, "cargo test") {
+        format!("mkdir -p target/release; ln -sf '{}' target/release/", places.quiltd.display())
+    } else {
+        places.substitute(line)
+    }
+}
+
+/// Adapts a page to simulated hosts, which have no clone of the repository. `./scripts/dev` becomes `quiltd dev` with
+/// the hosts' image registry as the mirror. It runs in the background as the process `$dev`, and writes to `dev.log`.
 #[must_use]
 pub fn on_hosts(mut page: Page) -> Page {
-    page.blocks.retain(|block| !begins(block.text.trim(), GATE));
+    page.blocks.retain(|block| !starts_with_command(block.text.trim(), GATE));
     for block in &mut page.blocks {
         if let Some(arguments) = block.text.trim().strip_prefix("./scripts/dev") {
             block.text = format!(
@@ -136,11 +144,11 @@ pub fn on_hosts(mut page: Page) -> Page {
     page
 }
 
-fn stays(line: &str) -> bool {
-    STAY.iter().any(|stay| begins(line, stay))
+fn is_long_running(line: &str) -> bool {
+    LONG_RUNNING.iter().any(|stay| starts_with_command(line, stay))
 }
 
-fn begins(line: &str, command: &str) -> bool {
+fn starts_with_command(line: &str, command: &str) -> bool {
     line.strip_prefix(command).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
 }
 
@@ -148,7 +156,8 @@ fn terminal(line: &str, places: &Places) -> Result<Terminal> {
     ensure!(!line.contains([';', '|', '&']), "`{line}` is more than one command");
     let has_containers = ["--runtime auto", "--runtime cri"].iter().any(|flag| line.replace('=', " ").contains(flag));
     ensure!(!has_containers, "`{line}` would change the network of this machine: follow the page on `Hosts`");
-    let dev = begins(line, "./scripts/dev") || begins(line, "quiltd dev");
+
+    let dev = starts_with_command(line, "./scripts/dev") || starts_with_command(line, "quiltd dev");
     let (mut command, at) = match (line.strip_prefix("./scripts/dev"), &places.clone) {
         (Some(_), Some(clone)) => (places.substitute(line), Some(clone.clone())),
         (Some(arguments), None) => {
@@ -157,13 +166,14 @@ fn terminal(line: &str, places: &Places) -> Result<Terminal> {
         }
         (None, _) => (places.substitute(line), None),
     };
+
     if dev && !line.contains("-port") {
         command.push_str(" --api-port 0 --http-port 0 --peer-port 0");
     }
     Ok(Terminal { command, at, awaits: if dev { Awaits::Ready } else { Awaits::Nothing } })
 }
 
-/// Joins continued lines.
+/// Joins lines that end in a backslash with the next, and drops empty lines and comments.
 fn logical_lines(text: &str) -> Vec<String> {
     let mut lines = Vec::new();
     let mut unfinished = String::new();
@@ -174,6 +184,7 @@ fn logical_lines(text: &str) -> Vec<String> {
             unfinished.push(' ');
             continue;
         }
+
         let whole = std::mem::take(&mut unfinished) + line;
         if !whole.is_empty() && !whole.starts_with('#') {
             lines.push(whole);
@@ -194,6 +205,7 @@ impl Places {
             .replace("/etc/quilt", &format!("{root}/etc/quilt"))
             .replace("/etc/systemd/", &format!("{root}/etc/systemd/"))
             .replace("10.0.0.", &format!("{}.", self.network));
+
         for (at, (api, http)) in (0_u16..).zip(&self.ports) {
             // The comma protects inserted ports from being replaced again.
             text = text.replace(&format!("127.0.0.1:{}", API_PORT + at), &format!("127.0.0.1:,{api}"));
@@ -219,7 +231,7 @@ mod tests {
         }
     }
 
-    fn to(text: &str) -> Step {
+    fn adapt(text: &str) -> Step {
         step(&Block { line: 1, text: text.into(), output: None }, &places()).expect("a step")
     }
 
@@ -227,7 +239,7 @@ mod tests {
     #[test]
     fn unknown_commands_are_typed() {
         let text = "for i in 1 2; do\n  frobnicate \"$i\" \\\n    --all\ndone\n";
-        assert_eq!(to(text), Step::Typed(text.into()));
+        assert_eq!(adapt(text), Step::Typed(text.into()));
     }
 
     /// Paths, hosts and ports are replaced by those of the run, each once.
@@ -235,7 +247,7 @@ mod tests {
     fn places_are_substituted() {
         let text = "a /tmp/quilt/ca.crt 10.0.0.3:6443 /var/lib/quiltd https://127.0.0.1:6443/x 127.0.0.1:6444 127.0.0.1:8080\n";
         let put = "a /t/tmp/quilt/ca.crt 127.9.9.3:6443 /t/var/lib/quiltd https://127.0.0.1:6444/x 127.0.0.1:50000 127.0.0.1:1\n";
-        assert_eq!(to(text), Step::Typed(put.into()));
+        assert_eq!(adapt(text), Step::Typed(put.into()));
     }
 
     /// Commands that run until they are stopped get a terminal, and `dev` gets free ports.
@@ -245,15 +257,16 @@ mod tests {
         let dev = |start: &str| {
             Step::Terminal(Terminal { command: format!("{start}{ports}"), at: None, awaits: Awaits::Ready })
         };
-        assert_eq!(to("./scripts/dev\n"), dev("'/b/quiltd' dev"));
-        assert_eq!(to("./scripts/dev --yes --dir /tmp/quilt\n"), dev("'/b/quiltd' dev --dir /t/tmp/quilt"));
-        assert_eq!(to("quiltd dev --replicas 1\n"), dev("quiltd dev --replicas 1"));
+        assert_eq!(adapt("./scripts/dev\n"), dev("'/b/quiltd' dev"));
+        assert_eq!(adapt("./scripts/dev --yes --dir /tmp/quilt\n"), dev("'/b/quiltd' dev --dir /t/tmp/quilt"));
+        assert_eq!(adapt("quiltd dev --replicas 1\n"), dev("quiltd dev --replicas 1"));
+
         let server = Terminal {
             command: "quiltd server --id 1 --listen 127.9.9.1:6443".into(),
             at: None,
             awaits: Awaits::Nothing,
         };
-        assert_eq!(to("quiltd server --id 1 \\\n  --listen 10.0.0.1:6443\n"), Step::Terminal(server));
+        assert_eq!(adapt("quiltd server --id 1 \\\n  --listen 10.0.0.1:6443\n"), Step::Terminal(server));
     }
 
     /// If the scripts find the built programs, they are run themselves.
@@ -264,6 +277,7 @@ mod tests {
             Block { line: 1, text: "./scripts/dev --yes --dir /tmp/quilt --api-port 7000\n".into(), output: None };
         let command = "./scripts/dev --yes --dir /t/tmp/quilt --api-port 7000".into();
         let terminal = Terminal { command, at: Some("/c".into()), awaits: Awaits::Ready };
+
         assert_eq!(step(&block, &places).expect("a step"), Step::Terminal(terminal));
     }
 
@@ -274,16 +288,19 @@ mod tests {
         }
     }
 
-    /// The gate is only recognised, and a chore gets its arguments.
+    /// `./scripts/test` is only recognised, and the other scripts and `cargo xtask` keep their arguments.
     #[test]
     fn scripts_and_chores_are_known() {
-        assert_eq!(to("./scripts/test\n"), Step::Gate);
-        assert_eq!(to("./scripts/tests\n"), Step::Typed("./scripts/tests\n".into()));
+        assert_eq!(adapt("./scripts/test\n"), Step::Gate);
+        assert_eq!(adapt("./scripts/tests\n"), Step::Typed("./scripts/tests\n".into()));
         let chaos = "QUILTD_BIN='/b/quiltd' QUILTD_FAULT_SHIM='/b/libquilt_fault_shim.so' '/b/chaos' --list\n";
-        assert_eq!(to("./scripts/chaos --yes --list\n"), Step::Typed(chaos.into()));
-        assert_eq!(to("cargo xtask gen kinds --check\n"), Step::Typed("'/b/xtask' gen kinds --check --help\n".into()));
+        assert_eq!(adapt("./scripts/chaos --yes --list\n"), Step::Typed(chaos.into()));
+        assert_eq!(
+            adapt("cargo xtask gen kinds --check\n"),
+            Step::Typed("'/b/xtask' gen kinds --check --help\n".into())
+        );
         let built = "mkdir -p target/release; ln -sf '/b/quiltd' target/release/\n";
-        assert_eq!(to("cargo build --release\n"), Step::Typed(built.into()));
+        assert_eq!(adapt("cargo build --release\n"), Step::Typed(built.into()));
     }
 
     /// A command that runs until it is stopped needs a block of its own, since the lines after it would never be typed.
