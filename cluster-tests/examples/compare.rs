@@ -68,16 +68,19 @@ async fn main() -> Result<ExitCode> {
         cache,
         root,
     } = Arguments::parse();
+
     if node {
         let peer = match (record, recorded) {
             (true, _) => Peer::Recorder,
             (_, true) => Peer::Recording,
             _ => Peer::Kubelet { seed: selection.seed, mutants: selection.cases as u64 },
         };
+
         let report = Box::pin(node::Comparison { root, peer, names }.run()).await?;
         print!("{report}");
         return Ok(if report.has_unwanted_differences() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
     }
+
     let upstream = upstream.unwrap_or_default();
     if controllers {
         let reference = match (record, recorded) {
@@ -87,18 +90,23 @@ async fn main() -> Result<ExitCode> {
         };
         let report =
             controllers::Comparison { root, quiltd: binary::quiltd()?, reference, names, options }.run().await?;
+
         if verbose {
-            report.scenarios.iter().for_each(|scenario| println!("{scenario}"));
+            for scenario in &report.scenarios {
+                println!("{scenario}");
+            }
         }
         print!("{report}");
         return Ok(if report.has_unwanted_differences() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
     }
+
     if recorded || record {
         selection = Selection { kinds: selection.kinds, ..RECORDED };
     }
     let comparison =
         Comparison { root, quiltd: binary::quiltd()?, upstream, cache, selection, writes_recording: record };
     let report = Box::pin(comparison.run()).await?;
+
     if verbose {
         println!("{}", report.answers);
     }

@@ -1,6 +1,7 @@
 //! The node's side of a small CSI driver, for the tests of agents. A volume is a directory or a device file in `/var/lib/disks`.
 //!
-//! It is strict: a call in the wrong order fails, and is added to `wrong` there. `HANDLE.CALL` has the last request of a kind.
+//! The driver is strict: a call in the wrong order fails, and is logged to `/var/lib/disks/wrong`. The file
+//! `HANDLE.CALL` in the same directory has the last request of that kind for a volume.
 
 use std::fmt::Debug;
 use std::fs;
@@ -32,17 +33,17 @@ mod api {
 const NAME: &str = "disks.example.com";
 const DISKS: &str = "/var/lib/disks";
 const SOCKET: &str = "/var/lib/kubelet/plugins/disks.sock";
-/// Each call takes this long after it has had its effect, so that a kill often comes between the two.
+/// Each call waits this long between its effect and its answer, so that a kill often comes between the two.
 const ANSWER_DELAY: Duration = Duration::from_millis(60);
 
 type Answer<T = Empty> = Result<Response<T>, Status>;
 
 struct Driver;
 
-/// `is_wanted` gets the mounted directory, and the mount point.
+/// Counts the mounts that `is_wanted` accepts. It is given the mounted directory and the mount point.
 fn count_mounts(is_wanted: impl Fn(&str, &str) -> bool) -> Result<usize, Status> {
     let table = fs::read_to_string("/proc/self/mountinfo")?;
-    let fields = table.lines().map(|line| Vec::from_iter(line.split(' ')));
+    let fields = table.lines().map(|line| line.split(' ').collect::<Vec<_>>());
     Ok(fields.filter(|fields| is_wanted(fields[3], fields[4])).count())
 }
 
@@ -50,14 +51,18 @@ fn is_mounted(path: &str) -> Result<bool, Status> {
     Ok(count_mounts(|_, point| point == path)? > 0)
 }
 
+/// Unless the condition holds, logs `what` to the file `wrong` and fails the call.
 fn require(holds: bool, what: &str) -> Result<(), Status> {
-    if !holds {
-        writeln!(fs::File::options().create(true).append(true).open(Path::new(DISKS).join("wrong"))?, "{what}")?;
+    if holds {
+        return Ok(());
     }
-    if holds { Ok(()) } else { Err(Status::failed_precondition(what)) }
+
+    let mut log = fs::File::options().create(true).append(true).open(Path::new(DISKS).join("wrong"))?;
+    writeln!(log, "{what}")?;
+    Err(Status::failed_precondition(what))
 }
 
-/// Records a request, and returns the data of its volume.
+/// Records a request, and returns the path of its volume's data.
 fn record(handle: &str, call: &str, request: &impl Debug) -> Result<PathBuf, Status> {
     fs::write(Path::new(DISKS).join(format!("{handle}.{call}")), format!("{request:?}\n"))?;
     Ok(Path::new(DISKS).join(handle))
@@ -67,6 +72,7 @@ async fn bind(source: &Path, target: &str) -> Answer {
     if !is_mounted(target)? {
         mount_bind(source, target).map_err(std::io::Error::from)?;
     }
+
     tokio::time::sleep(ANSWER_DELAY).await;
     Ok(Response::new(Empty {}))
 }
@@ -75,6 +81,7 @@ async fn unbind(target: &str) -> Answer {
     if is_mounted(target)? {
         unmount(target, UnmountFlags::empty()).map_err(std::io::Error::from)?;
     }
+
     tokio::time::sleep(ANSWER_DELAY).await;
     Ok(Response::new(Empty {}))
 }
@@ -96,6 +103,7 @@ impl Node for Driver {
         let request = request.into_inner();
         let data = record(&request.volume_id, "stage", &request)?;
         require(request.publish_context.contains_key("device"), "staged before it was attached")?;
+
         match data.metadata() {
             Ok(_) if request.volume_id == "failing" => {
                 bind(&data, &request.staging_target_path).await?;
@@ -111,15 +119,19 @@ impl Node for Driver {
         let request = request.into_inner();
         let data = record(&request.volume_id, "publish", &request)?;
         let target = &request.target_path;
+
         if request.volume_context.get("csi.storage.k8s.io/ephemeral").is_some_and(|is_inline| is_inline == "true") {
             fs::create_dir_all(target)?;
             fs::create_dir_all(&data)?;
             fs::write(data.join("request"), format!("{request:?}"))?;
             return bind(&data, target).await;
-        } else if !data.is_dir() {
+        }
+        if !data.is_dir() {
+            // A block device is mounted onto a file.
             let _exists = fs::File::create_new(target);
             return bind(&data, target).await;
         }
+
         require(is_mounted(&request.staging_target_path)?, "published before it was staged")?;
         fs::create_dir_all(target)?;
         bind(request.staging_target_path.as_ref(), target).await
@@ -135,6 +147,7 @@ impl Node for Driver {
             root.starts_with(&format!("/disks/{volume_id}")) && point != path && !point.starts_with(DISKS)
         })?;
         require(others == 0, "unstaged while it was published")?;
+
         unbind(&path).await
     }
 
@@ -147,6 +160,7 @@ impl Node for Driver {
         let request = request.into_inner();
         record(&request.volume_id, "expand", &request)?;
         require(is_mounted(&request.volume_path)?, "expanded before it was published")?;
+
         if Path::new(DISKS).join("full").exists() {
             return Err(Status::internal("no room"));
         }
@@ -173,6 +187,7 @@ impl Registration for Driver {
 async fn serve(router: Router, socket: &str) -> Result<()> {
     let _absent = fs::remove_file(socket);
     let listener = UnixListener::bind(socket)?;
+
     let incoming =
         stream::poll_fn(move |context| listener.poll_accept(context).map(|it| Some(it.map(|(stream, _)| stream))));
     Ok(router.serve_with_incoming(incoming).await?)

@@ -1,5 +1,5 @@
-//! Checks a recorded history, or records and checks one: a new cluster under load, with a leader that is killed every
-//! few seconds.
+//! Checks a history of requests and answers against the API's consistency guarantees. The history is read from a file,
+//! or recorded from a new cluster under load whose leader is killed every few seconds.
 //!
 //! `oracle FILE` or `oracle --mix full --rate 100 --seconds 20 --kill 6 --seed 7 --keep FILE`.
 
@@ -61,50 +61,60 @@ async fn main() -> Result<()> {
         }
         None => record(&arguments).await?,
     };
+
     println!("{verdict}{:#?}", verdict.counts);
     ensure!(verdict.passed(), "promises were broken");
     Ok(())
 }
 
+/// Runs a cluster under load and faults, and returns the verdict on its history.
 #[expect(clippy::print_stdout, reason = "it is a command")]
 async fn record(arguments: &Arguments) -> Result<oracle::Verdict> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: arguments.agents }).await?;
     let mix = Mix::named(&arguments.mix, arguments.rate)?;
     let load = workload::start(Targets::direct(&cluster), mix, arguments.seed).await?;
+
     let started = Instant::now();
-    let mut faulted = Instant::now();
-    let mut parted = Instant::now();
+    let mut last_fault = Instant::now();
+    let mut last_part = Instant::now();
     let mut verdict = oracle::Verdict::default();
     while started.elapsed() < Duration::from_secs(arguments.seconds) {
         tokio::time::sleep(Duration::from_secs(1)).await;
         println!("{:?} {:.0}/s {:?}", started.elapsed(), load.rate(), load.latency());
-        if arguments.kill > 0 && faulted.elapsed() > Duration::from_secs(arguments.kill) {
-            fault(&mut cluster, arguments).await?;
-            faulted = Instant::now();
+
+        if arguments.kill > 0 && last_fault.elapsed() > Duration::from_secs(arguments.kill) {
+            inject_fault(&mut cluster, arguments).await?;
+            last_fault = Instant::now();
         }
-        if arguments.part > 0 && parted.elapsed() > Duration::from_secs(arguments.part) {
+
+        if arguments.part > 0 && last_part.elapsed() > Duration::from_secs(arguments.part) {
             judge(&load.cut().await?, arguments, &mut verdict)?;
-            parted = Instant::now();
+            last_part = Instant::now();
         }
     }
+
     println!("{:?}", load.ended());
     judge(&load.stop().await, arguments, &mut verdict)?;
+
     if verdict.passed() {
         cluster.passed();
     }
     Ok(verdict)
 }
 
-async fn fault(cluster: &mut Cluster, arguments: &Arguments) -> Result<()> {
+/// Pauses or kills the leader, or kills all replicas, and lets them continue or restart.
+async fn inject_fault(cluster: &mut Cluster, arguments: &Arguments) -> Result<()> {
     let leader = cluster.leader().await?;
     if arguments.pause {
         cluster.pause(leader)?;
         tokio::time::sleep(Duration::from_secs(3)).await;
         return cluster.resume(leader);
     }
+
     let killed = if arguments.all { cluster.ids() } else { vec![leader] };
     cluster.kill_all(&killed).await?;
     tokio::time::sleep(Duration::from_secs(1)).await;
+
     for id in &killed {
         cluster.restart(*id)?;
     }
@@ -114,14 +124,20 @@ async fn fault(cluster: &mut Cluster, arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
+/// Checks one part of the history, and merges the result into `verdict`.
 #[expect(clippy::print_stdout, reason = "it is a command")]
 fn judge(history: &history::History, arguments: &Arguments, verdict: &mut oracle::Verdict) -> Result<()> {
     let started = Instant::now();
     let found = oracle::check(history);
     println!("checked in {:?}: {} violations {:?}", started.elapsed(), found.violations.len(), history.notes);
-    if let Some(keep) = arguments.keep.as_ref().filter(|_| verdict.passed()) {
+
+    // The file keeps the first part that has a violation.
+    if let Some(keep) = &arguments.keep
+        && verdict.passed()
+    {
         history::save(history, keep)?;
     }
+
     verdict.merge(found);
     Ok(())
 }

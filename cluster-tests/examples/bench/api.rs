@@ -38,7 +38,7 @@ pub(crate) struct Arguments {
 
 /// The length of a slice in a quick run.
 const SLICE_QUICK: Duration = Duration::from_secs(3);
-/// Objects that are read one at a time.
+/// The default number of objects that are read one at a time.
 const KEYS: u64 = 5_000;
 const OBJECTS: u64 = 50_000;
 const OBJECTS_QUICK: u64 = 10_000;
@@ -51,6 +51,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let options = &arguments.options;
     let directory = options.common.directory()?;
     let plan = plan(&arguments, directory.path().to_owned());
+
     let Plan { objects, hostile, large_kinds, flood_percent, .. } = plan;
     let text = format!(
         "a list of {objects} objects, {hostile} hostile schemas, {large_kinds} large kinds, floods at {flood_percent} %"
@@ -59,6 +60,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         json!({"objects": objects, "hostile": hostile, "large_kinds": large_kinds, "flood_percent": flood_percent});
     let about = options.about(&plan.slices, plan.estimate(), (&text, facts))?;
     println!("{}\n", about["text"].as_str().unwrap_or_default());
+
     let results = api::run(&plan, &mut |line| println!("{line}")).await?;
     println!("\n{}", options.finish(&results, &about)?);
     Ok(())
@@ -77,6 +79,7 @@ fn plan(arguments: &Arguments, under: PathBuf) -> Plan {
         backup_mib: arguments.backup_mib.unwrap_or(if quick { 64 } else { 1_024 }),
         peer: options.peer(),
     };
+
     if let Some(minutes) = options.minutes {
         while plan.estimate() > Duration::from_secs(60 * minutes) && plan.slices.shorten() {}
     }

@@ -1,4 +1,4 @@
-//! Runs the churn, and prints its samples and its verdict.
+//! `bench churn`: creates and deletes objects for hours, and prints whether the replicas' use of resources levels off.
 
 use std::time::{Duration, Instant};
 

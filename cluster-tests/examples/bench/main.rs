@@ -16,7 +16,7 @@ use anyhow::Result;
 use clap::Parser;
 use cluster_tests::bench::options::Role;
 
-/// That of quiltd, since the scheduler's decisions are measured in this process.
+/// The allocator of quiltd, since the scheduler's decisions are measured in this process.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

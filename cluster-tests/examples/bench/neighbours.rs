@@ -1,4 +1,5 @@
-//! Runs the test of noisy neighbours, and prints the latencies of the quiet tenant.
+//! `bench neighbours`: prints the latencies of a quiet tenant, alone and beside *offenders*, which are tenants that
+//! overload the same replicas.
 
 use anyhow::{Context, Result};
 use cluster_tests::bench::histogram::Histogram;
@@ -10,7 +11,8 @@ use serde_json::json;
 /// The quiet tenant's p99 beside the offenders should be at most this multiple of its p99 alone.
 const RATIO_GOAL: f64 = 3.0;
 const ROUNDS_QUICK: usize = 50;
-/// A replica collects heartbeats for 250 ms. Among the other requests, they would be the p99 and hide every shorter delay.
+/// The request that the totals leave out. A replica batches heartbeats for 250 ms, so they would be the p99 and hide
+/// every shorter delay.
 const BATCHED_REQUEST: &str = "heartbeat";
 
 /// Measure a quiet tenant alone, and beside four tenants that use every route slowly, hugely and often.
@@ -45,7 +47,7 @@ pub(crate) async fn run(Arguments { quick, common }: Arguments) -> Result<()> {
     common.write_rows(&rows, &build, json!({"replicas": plan.replicas, "peak_mib": report.peak_mib}))
 }
 
-/// Returns a row for everything, one for each phase, and one for each request.
+/// Returns a row for all requests together, a row for each phase, and a row for each kind of request.
 fn list_rows(Report { alone, beside, .. }: &Report) -> Option<Vec<Row>> {
     let compare = |name: String, ours: f64, alone: f64| Row::of(name, "ms", &[Pair { ours, peer: Some(alone) }]);
 

@@ -23,12 +23,16 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) async fn run(Arguments { selection, alone, common }: Arguments) -> Result<()> {
-    let (pods, services, repetitions, idle) = if selection.quick { (3, 500, 2, 4) } else { (30, 5_000, 7, 40) };
+    let quick = Plan { pods: 3, services: 500, repetitions: 2, idle: Duration::from_secs(4), has_peer: !alone };
+    let full = Plan { pods: 30, services: 5_000, repetitions: 7, idle: Duration::from_secs(40), has_peer: !alone };
+    let plan = if selection.quick { quick } else { full };
+
     let build = common.build()?;
     println!("{build}, {} CPUs\n", build.cpus);
-    let mut rows =
-        node::run(Plan { pods, services, repetitions, idle: Duration::from_secs(idle), has_peer: !alone }).await?;
+
+    let mut rows = node::run(plan).await?;
     rows.retain(|row| selection.wants(&[&row.row]));
+
     print!("{}", report::rows("kubelet", &rows));
     common.write_rows(&rows, &build, json!({}))
 }

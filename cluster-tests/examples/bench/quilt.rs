@@ -29,7 +29,7 @@ pub(crate) struct Arguments {
 }
 
 const NODES: usize = 10_000;
-/// The most that a node takes.
+/// The most placements that one node accepts.
 const PLACEMENTS_EACH_MAX: usize = 110;
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
@@ -38,10 +38,12 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     ensure!(nodes > 0, "--nodes must be at least 1");
     let room = PLACEMENTS_EACH_MAX * nodes;
     ensure!((1..=room).contains(&placements), "--placements must be from 1 to {room} for {nodes} nodes");
+
     let directory = arguments.common.directory()?;
     let build = arguments.common.build()?;
     println!("{nodes} nodes, {placements} placements, three replicas, {} CPUs", build.cpus);
     println!("{build}\n");
+
     let plan = Plan {
         nodes,
         placements,
@@ -50,6 +52,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         against: arguments.against,
     };
     let figures = quilt::run(&plan, &mut |line| println!("{line}")).await?;
+
     println!("\n{}", quilt::table(&figures));
     arguments.common.write_rows(&figures, &build, json!({"nodes": nodes, "placements": placements}))
 }

@@ -30,6 +30,7 @@ pub(crate) struct Arguments {
 
 /// The length of a slice in a quick run.
 const SLICE_QUICK: Duration = Duration::from_secs(4);
+/// How often the leader is lost in each way, by default.
 const LOSSES: usize = 50;
 const LOSSES_QUICK: usize = 5;
 const LOSSES_MIN: usize = 3;
@@ -40,12 +41,14 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let options = &arguments.options;
     let directory = options.common.directory()?;
     let plan = plan(&arguments, directory.path().to_owned());
+
     let keys = plan.slices.keys;
     let rate = plan.slices.rate;
     let mode = rate.map_or_else(|| "closed".to_owned(), |rate| format!("open ({rate}/s)"));
     let text = format!("{keys} keys, {mode} loop");
     let about = options.about(&plan.slices, plan.estimate(), (&text, json!({"keys": keys, "rate": rate})))?;
     println!("{}\n", about["text"].as_str().unwrap_or_default());
+
     let results = run::run(&plan, &mut |line| println!("{line}")).await?;
     println!("\n{}", options.finish(&results, &about)?);
     if let Some(method) = results.syncs {
@@ -65,6 +68,7 @@ fn plan(arguments: &Arguments, under: PathBuf) -> Plan {
         long: !quick && options.minutes.is_none(),
         peer: options.peer(),
     };
+
     if let Some(minutes) = options.minutes {
         let limit = Duration::from_secs(60 * minutes);
         while plan.estimate() > limit && plan.slices.shorten() {}

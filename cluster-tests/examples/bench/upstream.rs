@@ -1,4 +1,4 @@
-//! Compares quiltd with upstream's control plane.
+//! `bench upstream`: compares quiltd with the control plane of upstream Kubernetes.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -66,10 +66,12 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
-    let (ours, (share, pairs, slice_ms)) = match &arguments.instructions {
-        Some(_) => (Programs::Counted, (10, 5, 2_000)),
-        None => (Programs::Quiltd(None), if arguments.selection.quick { (10, 3, 500) } else { (1, 5, 2_000) }),
-    };
+    let counts_instructions = arguments.instructions.is_some();
+    let is_quick = arguments.selection.quick;
+    let ours = if counts_instructions { Programs::Counted } else { Programs::Quiltd(None) };
+    let share = if counts_instructions || is_quick { 10 } else { 1 };
+    let (pairs, slice_ms) = if is_quick && !counts_instructions { (3, 500) } else { (5, 2_000) };
+
     let sizes = Sizes {
         pairs: arguments.pairs.unwrap_or(pairs),
         slice: Duration::from_millis(arguments.slice_ms.unwrap_or(slice_ms)),
@@ -84,16 +86,19 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         pairs > 0 && !slice.is_zero() && watchers > 0 && kubelets > 0 && failover_pods > 0 && clusters > 0 && pods > 1,
         "--pods must be at least 2, and all other numbers at least 1"
     );
+
     let against = arguments.against.map(|program| Programs::Quiltd(Some(program)));
     let peer = against.or_else(|| arguments.upstream.map(Programs::Upstream));
     let is_alone = arguments.alone || ours == Programs::Counted;
     ensure!(peer.is_some() || is_alone, "give one of --upstream, --against, --instructions and --alone");
+
     let directory = arguments.common.directory()?;
     let build = arguments.common.build()?;
     let compared = peer.as_ref().map_or_else(|| Ok("nothing".to_owned()), Programs::describe)?;
     let under = std::path::absolute(directory.path())?;
     let plan = Plan { sizes, selection: arguments.selection, skipped: arguments.skipped, ours, peer, under };
     ensure!(upstream::names().any(|row| plan.wants(row)), "no row is selected; --help lists them");
+
     println!("{pairs} pairs of slices of {slice:?}; {pods} Pods, {watchers} watchers, {kubelets} kubelets");
     println!("{build} on {} CPUs, compared with {compared}\n", build.cpus);
 
@@ -102,6 +107,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     if let Some((mean, rows)) = mean {
         println!("\ngeometric mean of {rows} rows of server CPU: {mean:.1} times better");
     }
+
     let about = json!({"sizes": sizes, "peer": compared, "failures": results.failures,
         "geometric_mean": mean.map(|(mean, _)| mean)});
     arguments.common.write_rows(&results.rows, &build, about)?;
@@ -109,15 +115,17 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     arguments.instructions.map_or(Ok(()), |file| check_counts(&file, &results.rows, arguments.record))
 }
 
-/// Compares the counts with those of the file, or writes them into it.
+/// Compares the instruction counts with those recorded in the file. If `records` is set, it updates the file instead.
 fn check_counts(file: &Path, rows: &[Row], records: bool) -> Result<()> {
     let text = std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
     let counts = instructions::record(rows);
     let mut recorded = serde_json::from_slice::<BTreeMap<_, _>>(&text)?;
+
     if records {
         recorded.extend(counts);
         return Ok(std::fs::write(file, serde_json::to_string_pretty(&recorded)? + "\n")?);
     }
+
     let grown = instructions::find_growth(&counts, &recorded);
     ensure!(grown.is_empty(), "{}\nMake that faster, or accept it with --record.", grown.join("\n"));
     Ok(())

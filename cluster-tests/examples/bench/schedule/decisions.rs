@@ -1,4 +1,4 @@
-//! The decisions alone: how many a second, and how good they are.
+//! Measures the scheduler's decisions in memory, without a server: how many it makes a second, and how good they are.
 
 use std::time::Instant;
 
@@ -9,21 +9,24 @@ use quilt_scheduler::pod::Pod;
 use quilt_scheduler::snapshot::Snapshot;
 use quilt_scheduler::{Decision, decide};
 
-use super::judge::{Judge, by_name};
+use super::judge::{Judge, index_by_name};
 use super::trace::{Trace, node, pod};
 
-/// One decision in this many is compared with all other nodes.
-const JUDGED: usize = 50;
-const PER_SECOND: f64 = 50_000.0;
+/// One decision in this many is scored against all other nodes that would have fitted.
+const JUDGED_ONE_IN: usize = 50;
+/// The goal for the number of decisions a second.
+const DECISIONS_PER_SECOND_GOAL: f64 = 50_000.0;
 
-pub(crate) fn run(hosts: usize, pods: usize, say: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
-    say(&format!("deciding {pods} Pods for {hosts} nodes"));
+/// Schedules a made-up cluster of this size, and returns the rows of the result.
+pub(crate) fn run(hosts: usize, pods: usize, report: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
+    report(&format!("deciding {pods} Pods for {hosts} nodes"));
     let trace = Trace::new(hosts, pods);
     let mut snapshot = Snapshot::default();
     for (number, host) in (1..).zip(&trace.hosts) {
         let node: Node = node(host, number)?;
         snapshot.put_node(node);
     }
+
     let mut waiting: Vec<(usize, Pod)> = Vec::with_capacity(pods);
     let mut index = 0;
     for (number, app) in trace.pods().enumerate() {
@@ -46,30 +49,32 @@ pub(crate) fn run(hosts: usize, pods: usize, say: &mut dyn FnMut(&str)) -> Resul
     }
     let took = begun.elapsed();
 
-    say("judging the decisions");
+    report("judging the decisions");
     let mut judge = Judge::new(&trace);
-    let hosts = by_name(&trace.hosts);
+    let hosts = index_by_name(&trace.hosts);
     let mut broken = 0_usize;
     let mut unplaced = 0_usize;
     let mut judged = Vec::new();
     for (number, (app, chosen)) in decided.iter().enumerate() {
         let Some(chosen) = chosen else {
-            // Whether there was no room is for the reader to see: the trace has enough.
+            // The trace has room for all Pods, so the goal for this count is 0.
             unplaced += 1;
             continue;
         };
+
         let host = *hosts.get(chosen.as_str()).context("a host of the trace")?;
         broken += usize::from(!judge.fits(*app, host));
-        if number % JUDGED == 0 {
+        if number % JUDGED_ONE_IN == 0 {
             judged.extend(judge.judge(*app, host));
         }
         judge.place(*app, host);
     }
+
     let mean = |sum: f64| sum / judged.len().max(1) as f64;
     let sampled = mean(judged.iter().map(|quality| quality.sampled).sum());
     let chosen = mean(judged.iter().map(|quality| quality.chosen).sum());
     Ok(vec![
-        Row::new("decisions", "1/s", pods as f64 / took.as_secs_f64(), Some(Goal::AtLeast(PER_SECOND))),
+        Row::new("decisions", "1/s", pods as f64 / took.as_secs_f64(), Some(Goal::AtLeast(DECISIONS_PER_SECOND_GOAL))),
         Row::new("decision-score", "% of the best", chosen, Some(Goal::AtLeast(sampled))),
         Row::new("decisions-against-rules", "Pods", broken as f64, Some(Goal::AtMost(0.0))),
         Row::new("pods-without-node", "Pods", unplaced as f64, Some(Goal::AtMost(0.0))),

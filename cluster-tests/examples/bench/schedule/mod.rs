@@ -34,6 +34,7 @@ pub(crate) struct Arguments {
 const NODES: usize = 5_000;
 const PODS: usize = 50_000;
 const CREATED: usize = 20_000;
+/// The rows that `decisions::run` measures.
 const DECISIONS: [&str; 4] = ["decisions", "decision-score", "decisions-against-rules", "pods-without-node"];
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
@@ -42,14 +43,17 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let pods = arguments.pods.unwrap_or(PODS / share);
     let created = arguments.created.unwrap_or(CREATED / share);
     ensure!(nodes > 0 && pods > 0 && created > 0, "--nodes, --pods and --created must be at least 1");
+
     let directory = arguments.common.directory()?;
     let build = arguments.common.build()?;
     println!("{nodes} nodes and {pods} Pods in memory, {created} Pods through the API, {} CPUs", build.cpus);
     println!("{build}\n");
+
     let plan = Plan { created, selection: arguments.selection, under: directory.path().to_owned() };
     let mut say = |line: &str| println!("{line}");
     let mut rows = if plan.selection.wants(&DECISIONS) { decisions::run(nodes, pods, &mut say)? } else { Vec::new() };
     rows.extend(schedule::run(&plan, &mut say).await?);
+
     println!("\n{}", schedule::table(&rows));
     arguments.common.write_rows(&rows, &build, json!({"nodes": nodes, "pods": pods, "created": created}))
 }

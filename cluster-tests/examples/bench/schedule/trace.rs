@@ -1,4 +1,5 @@
-//! A made-up cluster: hosts of several sizes, and applications with the rules that people use. Every run has the same one.
+//! The input of the scheduler's benchmark: a made-up cluster with hosts of several sizes, and applications with common
+//! scheduling rules. The seed is fixed, so every run has the same cluster.
 
 use quilt_proto::{Key, Record};
 use quilt_scheduler::node::Node;
@@ -9,14 +10,14 @@ use serde_json::{Value, json};
 const SEED: u64 = 7;
 pub(crate) const ZONES: usize = 3;
 
-/// CPU is in thousandths, memory in MiB.
+/// A node. CPU is in millicores, memory in MiB.
 #[derive(Clone, Debug)]
 pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) zone: usize,
     pub(crate) cpu: i64,
     pub(crate) memory: i64,
-    /// It has the label `disk: ssd`.
+    /// Whether the host has the label `disk: ssd`.
     pub(crate) ssd: bool,
     pub(crate) taint: Option<Taint>,
 }
@@ -29,18 +30,20 @@ pub(crate) enum Taint {
     Avoided,
 }
 
+/// How the Pods of an application are spread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
     /// Only the default constraints apply.
     None,
-    /// No more Pods in one zone than in another plus one; the second one is a preference.
+    /// No zone may have more than one Pod more than another.
     Zones,
+    /// Like `Zones`, but only as a preference.
     PreferredZones,
     /// No two Pods on one host.
     Apart,
 }
 
-/// Pods that one set has created.
+/// An application: the identical Pods of one ReplicaSet.
 #[derive(Clone, Debug)]
 pub(crate) struct App {
     pub(crate) replicas: usize,
@@ -61,6 +64,7 @@ impl Trace {
     pub(crate) fn new(hosts: usize, pods: usize) -> Self {
         let mut rng = Rng::of(SEED, "hosts");
         let hosts = (0..hosts).map(|number| host(number, &mut rng)).collect();
+
         let mut rng = Rng::of(SEED, "apps");
         let mut apps = Vec::new();
         let mut left = pods;
@@ -69,6 +73,7 @@ impl Trace {
             left -= app.replicas;
             apps.push(app);
         }
+
         Self { hosts, apps }
     }
 
@@ -97,13 +102,14 @@ fn app(left: usize, rng: &mut Rng) -> App {
         3 if replicas <= 20 => Rule::Apart,
         _ => Rule::None,
     };
+
     App {
         replicas,
         cpu: *rng.one(&[100, 100, 250, 250, 500, 1_000, 2_000, 4_000]),
         memory: *rng.one(&[128, 256, 512, 512, 1_024, 2_048, 4_096, 8_192]),
         needs_ssd: rng.below(10) == 0,
         tolerates: rng.below(10) == 0,
-        preferred_zone: (rng.below(10) == 0).then(|| rng.below(3)).and_then(|zone| usize::try_from(zone).ok()),
+        preferred_zone: if rng.below(10) == 0 { usize::try_from(rng.below(3)).ok() } else { None },
         rule,
     }
 }
@@ -112,7 +118,7 @@ fn record(value: &Value, revision: u64) -> Record {
     Record { create_revision: revision, mod_revision: revision, value: value.to_string().into(), ..Record::default() }
 }
 
-/// The host as the scheduler knows it.
+/// Converts a host into the scheduler's type for a node.
 pub(crate) fn node(host: &Host, revision: u64) -> anyhow::Result<Node> {
     let mut labels =
         json!({"kubernetes.io/hostname": host.name, "topology.kubernetes.io/zone": format!("z{}", host.zone)});
@@ -123,6 +129,7 @@ pub(crate) fn node(host: &Host, revision: u64) -> anyhow::Result<Node> {
         Taint::Dedicated => json!([{"key": "dedicated", "value": "batch", "effect": "NoSchedule"}]),
         Taint::Avoided => json!([{"key": "old", "effect": "PreferNoSchedule"}]),
     });
+
     let allocatable = json!({"cpu": format!("{}m", host.cpu), "memory": format!("{}Mi", host.memory), "pods": "110"});
     let value = json!({
         "metadata": {"name": host.name, "uid": host.name, "labels": labels}, "spec": {"taints": taints},
@@ -131,7 +138,7 @@ pub(crate) fn node(host: &Host, revision: u64) -> anyhow::Result<Node> {
     Ok(Node::read(&Key::new("bench", "", "nodes", "", &host.name)?, &record(&value, revision))?)
 }
 
-/// A Pod as the scheduler knows it.
+/// Builds Pod `index` of the application `number`, in the scheduler's type.
 pub(crate) fn pod(app: &App, number: usize, index: usize, revision: u64) -> anyhow::Result<Pod> {
     let set = format!("app-{number}");
     let name = format!("app-{number}-{index}");
@@ -139,6 +146,7 @@ pub(crate) fn pod(app: &App, number: usize, index: usize, revision: u64) -> anyh
     let requests = json!({"cpu": format!("{}m", app.cpu), "memory": format!("{}Mi", app.memory)});
     let mut spec = json!({"schedulerName": "default-scheduler", "priority": 0,
         "containers": [{"name": "main", "image": "registry.example/app:1", "resources": {"requests": requests}}]});
+
     if app.needs_ssd {
         spec["nodeSelector"] = json!({"disk": "ssd"});
     }
@@ -151,6 +159,7 @@ pub(crate) fn pod(app: &App, number: usize, index: usize, revision: u64) -> anyh
         spec["affinity"]["nodeAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] =
             json!([{"weight": 100, "preference": {"matchExpressions": [expression]}}]);
     }
+
     let spread = |unsatisfiable: &str| {
         json!([{"maxSkew": 1, "topologyKey": "topology.kubernetes.io/zone", "whenUnsatisfiable": unsatisfiable,
             "labelSelector": selector}])
@@ -164,6 +173,7 @@ pub(crate) fn pod(app: &App, number: usize, index: usize, revision: u64) -> anyh
                 json!([{"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}]);
         }
     }
+
     let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": set, "uid": set, "controller": true});
     let value = json!({
         "metadata": {"name": name, "namespace": "default", "uid": name, "labels": {"app": set}, "ownerReferences": [owner]},
