@@ -1,4 +1,4 @@
-//! Agents that a model starts, stops and kills by itself.
+//! Prepares agent processes for the model-based tests of volumes, which start, stop and kill the agents themselves.
 
 use std::fs;
 

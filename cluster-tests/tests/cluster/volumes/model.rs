@@ -1,7 +1,8 @@
-//! A model of claims, volumes and agents that stop and start in any order: no Pod starts on a directory other than the one
-//! with its claim's data, and no bound or retained volume loses data.
+//! A model-based test of local volumes. It takes random steps on claims, volumes and agents, and checks that no Pod
+//! starts on a directory other than the one with its claim's data, and that no bound or retained volume loses data.
 //!
-//! Only [`Step::Await`] waits for an agent, so the other steps meet it in the middle of its work.
+//! A volume's data is one file, `token`, which contains the volume's handle (the name of its directory). Only
+//! [`Step::Await`] waits for an agent, so the other steps interrupt the agents in the middle of their work.
 
 use std::fs;
 use std::path::PathBuf;
@@ -19,29 +20,35 @@ use super::agents::{NODES, prepare_agent};
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 const VOLUMES: &str = "/api/v1/persistentvolumes";
-/// More would make it rare that several steps meet the same volume.
+/// The most volumes at a time. With more, several steps would rarely meet the same volume.
 const DATA_MAX: usize = 4;
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
-    /// A new claim, and a Pod that writes its token.
+    /// Creates a claim, and a Pod that writes its token.
     Create,
+    /// Starts an agent that is not running.
     Start,
+    /// Stops an agent gracefully.
     Stop,
+    /// Kills an agent.
     Kill,
     /// The host gets a new disk, and joins again under its name.
     ReplaceDisk,
-    /// A Pod that reads the token.
+    /// Creates a Pod that reads the token.
     Read,
-    /// Waits for what the agent has to do, and judges it.
+    /// Waits until the agent has run a Pod or deleted a volume, and checks the result.
     Await,
+    /// Switches the reclaim policy between `Retain` and `Delete`.
     ChangePolicy,
     DeleteClaim,
     /// Sets `Retain`, removes `claimRef`, and binds a new claim.
     Rescue,
     /// Binds a new claim to a new volume with the same handle.
     Attach,
+    /// Removes a volume's directory from the disk.
     Lose,
+    /// Recreates a lost directory with its token.
     PutBack,
 }
 
@@ -62,6 +69,7 @@ const STEPS: [(Step, usize); 13] = [
     (Step::PutBack, 6),
 ];
 
+/// What a volume's directory should contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Content {
     /// The first Pod may not have run yet.
@@ -70,20 +78,20 @@ enum Content {
     Lost,
 }
 
-/// What the model knows of one directory. Its token is its handle.
+/// The model's knowledge of one volume's directory.
 #[derive(Debug)]
-struct Data {
+struct VolumeData {
     node: usize,
     handle: String,
     volume: String,
     claim: Option<String>,
-    /// The Pod that has not been judged yet.
+    /// The Pod whose result has not been checked yet.
     pod: Option<String>,
     is_retained: bool,
     content: Content,
 }
 
-impl Data {
+impl VolumeData {
     const fn is_to_be_deleted(&self) -> bool {
         self.claim.is_none() && !self.is_retained
     }
@@ -97,8 +105,9 @@ struct Model {
     api: Client,
     directory: PathBuf,
     agents: Vec<Process>,
-    data: Vec<Data>,
+    data: Vec<VolumeData>,
     rng: Rng,
+    /// The number of names that have been generated.
     names: u32,
 }
 
@@ -107,6 +116,7 @@ impl Model {
         let api = cluster.admin(1)?;
         let directory = cluster.directory().to_owned();
         api.wait_for("/api/v1/namespaces/default/serviceaccounts/default", 200).await?;
+
         let mut model = Self { api, directory, agents: Vec::new(), data: Vec::new(), rng: Rng::new(seed), names: 0 };
         for (node, name) in NODES.into_iter().enumerate() {
             model.agents.push(prepare_agent(cluster, name).await?);
@@ -120,7 +130,7 @@ impl Model {
         self.api.wait_for(&format!("/api/v1/nodes/{}", NODES[node]), 200).await.map(drop)
     }
 
-    fn runs(&self, node: usize) -> bool {
+    fn is_running(&self, node: usize) -> bool {
         self.agents[node].pid().is_ok()
     }
 
@@ -129,7 +139,7 @@ impl Model {
         format!("{kind}-{}", self.names)
     }
 
-    fn place_of(&self, data: &Data) -> PathBuf {
+    fn directory_of(&self, data: &VolumeData) -> PathBuf {
         self.directory.join(NODES[data.node]).join("volumes").join(&data.handle)
     }
 
@@ -146,14 +156,15 @@ impl Model {
         Ok(name)
     }
 
-    /// Returns the name of the volume.
+    /// Waits until a claim is bound, and returns the name of its volume.
     async fn wait_until_bound(&self, claim: &str) -> Result<String> {
         let is_bound = |claim: &Value| claim["status"]["phase"] == "Bound";
         let bound = self.api.wait_until("a bound claim", &format!("{CLAIMS}/{claim}"), is_bound).await?;
         Ok(text(&bound["spec"]["volumeName"]))
     }
 
-    /// The Pod runs `first`, and copies the token to a file with its own name. That is empty if there is no token.
+    /// Creates a Pod that runs the command `first`, and then copies the token to a file with the Pod's name. That file
+    /// is empty if there is no token.
     async fn create_pod(&mut self, node: usize, claim: &str, first: &str) -> Result<String> {
         let name = self.new_name("pod");
         let script = format!(r#"cd -P "$QUILT_ROOT/data" || exit; {first}; cat token > "$0.new"; mv "$0.new" "$0""#);
@@ -162,16 +173,17 @@ impl Model {
         let spec = json!({"nodeName": NODES[node], "restartPolicy": "OnFailure", "automountServiceAccountToken": false,
             "tolerations": [{"operator": "Exists"}], "containers": [container],
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]});
+
         self.api.post(PODS, &json!({"metadata": {"name": name}, "spec": spec})).await?.expect(201)?;
         Ok(name)
     }
 
-    async fn delete_pod(&self, data: &mut Data) -> Result<()> {
+    async fn delete_pod(&self, data: &mut VolumeData) -> Result<()> {
         let Some(pod) = data.pod.take() else { return Ok(()) };
         self.delete(&format!("{PODS}/{pod}")).await
     }
 
-    /// Returns whether the step was possible.
+    /// Takes a step on a random node or volume, and returns whether the step was possible.
     async fn step(&mut self, step: Step) -> Result<bool> {
         let node = self.rng.index(NODES.len());
         match step {
@@ -182,7 +194,7 @@ impl Model {
                 let volume = self.wait_until_bound(&claim).await?;
                 let handle = volume.clone();
                 let claim = Some(claim);
-                self.data.push(Data {
+                self.data.push(VolumeData {
                     node,
                     handle,
                     volume,
@@ -192,16 +204,17 @@ impl Model {
                     content: Content::Unknown,
                 });
             }
-            Step::Start if !self.runs(node) => drop(self.agents[node].start()?),
-            Step::Stop if self.runs(node) => drop(self.agents[node].stop(LIMIT).await?),
-            Step::Kill if self.runs(node) => self.agents[node].kill().await?,
-            Step::ReplaceDisk if !self.runs(node) => self.replace_disk(node).await?,
+            Step::Start if !self.is_running(node) => drop(self.agents[node].start()?),
+            Step::Stop if self.is_running(node) => drop(self.agents[node].stop(LIMIT).await?),
+            Step::Kill if self.is_running(node) => self.agents[node].kill().await?,
+            Step::ReplaceDisk if !self.is_running(node) => self.replace_disk(node).await?,
             _ if self.data.is_empty() => return Ok(false),
             _ => {
                 let data = self.data.swap_remove(self.rng.index(self.data.len()));
                 return self.step_on(step, data).await;
             }
         }
+
         Ok(true)
     }
 
@@ -212,23 +225,25 @@ impl Model {
             data.content = Content::Lost;
         }
         self.data = all;
+
         let old = self.new_name("disk");
         fs::rename(self.directory.join(NODES[node]), self.directory.join(old))?;
         self.delete(&format!("/api/v1/nodes/{}", NODES[node])).await?;
         self.join(node).await
     }
 
-    /// Gives `data` back to the model, unless it has been deleted for a good reason.
-    async fn step_on(&mut self, step: Step, mut data: Data) -> Result<bool> {
-        let place = self.place_of(&data);
-        let runs = self.runs(data.node);
+    /// Takes a step on one volume, and returns whether the step was possible. `data` goes back into the model, unless
+    /// the volume has rightly been deleted.
+    async fn step_on(&mut self, step: Step, mut data: VolumeData) -> Result<bool> {
+        let place = self.directory_of(&data);
+        let is_running = self.is_running(data.node);
         let mut is_possible = true;
         match (step, data.claim.clone()) {
             (Step::Read, Some(claim)) if data.pod.is_none() => {
                 data.pod = Some(self.create_pod(data.node, &claim, "true").await?);
             }
-            (Step::Await, _) if runs && data.pod.is_some() => self.judge_pod(&mut data).await?,
-            (Step::Await, _) if runs && data.is_to_be_deleted() => {
+            (Step::Await, _) if is_running && data.pod.is_some() => self.judge_pod(&mut data).await?,
+            (Step::Await, _) if is_running && data.is_to_be_deleted() => {
                 self.api.wait_for(&data.path(), 404).await?;
                 let is_gone = || async { (!place.exists()).then_some(true).context("it is still there") };
                 return until("the deletion of the data", is_gone).await;
@@ -241,7 +256,7 @@ impl Model {
             }
             (Step::DeleteClaim, Some(claim)) if data.content != Content::Unknown => {
                 self.delete_pod(&mut data).await?;
-                // So that its deletion begins at once, and races with the next steps.
+                // The annotation makes the volume's deletion begin at once, so that it races with the next steps.
                 let patch = json!({"metadata": {"annotations": {"volumes.quilt.sh/keep-deleted": "false"}}});
                 self.api.patch(&data.path(), &patch).await?.expect(200)?;
                 self.delete(&format!("{CLAIMS}/{claim}")).await?;
@@ -256,7 +271,7 @@ impl Model {
                 self.bind(&mut data).await?;
             }
             (Step::Attach, None)
-                if data.is_retained || !runs && !is_deleted(&self.api.get(&data.path()).await?.body) =>
+                if data.is_retained || !is_running && !is_deleted(&self.api.get(&data.path()).await?.body) =>
             {
                 self.attach(&mut data).await?;
             }
@@ -277,15 +292,17 @@ impl Model {
     }
 
     /// Binds a new claim to the volume, which is retained by now.
-    async fn bind(&mut self, data: &mut Data) -> Result<()> {
+    async fn bind(&mut self, data: &mut VolumeData) -> Result<()> {
         let claim = self.create_claim(Some(&data.volume)).await?;
         self.wait_until_bound(&claim).await?;
-        (data.claim, data.is_retained) = (Some(claim), true);
+        data.claim = Some(claim);
+        data.is_retained = true;
         Ok(())
     }
 
-    /// The former volume is deleted if it is retained. Otherwise it has to go by itself, and leave the data.
-    async fn attach(&mut self, data: &mut Data) -> Result<()> {
+    /// Binds a new claim to a new volume with the same handle. The former volume is deleted here if it is retained.
+    /// Otherwise it has to be reclaimed automatically, without the data.
+    async fn attach(&mut self, data: &mut VolumeData) -> Result<()> {
         let former = data.path();
         let keeps_name = data.is_retained && data.volume == data.handle && self.rng.percent(50);
         if keeps_name {
@@ -293,33 +310,37 @@ impl Model {
         } else {
             data.volume = self.new_name("volume");
         }
+
         let csi = json!({"driver": "volumes.quilt.sh", "volumeHandle": data.handle,
             "volumeAttributes": {"node": NODES[data.node]}});
         let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Mi"}, "csi": csi,
             "storageClassName": "local-path", "persistentVolumeReclaimPolicy": "Retain"});
         self.api.post(VOLUMES, &json!({"metadata": {"name": data.volume}, "spec": spec})).await?.expect(201)?;
+
         if data.is_retained && !keeps_name {
             self.delete(&former).await?;
         }
         self.bind(data).await
     }
 
-    /// The Pod must find the token, or wait with an Event if that is lost.
-    async fn judge_pod(&self, data: &mut Data) -> Result<()> {
+    /// Checks that the Pod finds the token, or that it waits with an Event if the directory is lost.
+    async fn judge_pod(&self, data: &mut VolumeData) -> Result<()> {
         let pod = data.pod.as_deref().context("it has a Pod")?;
         let events = format!("/api/v1/namespaces/default/events?fieldSelector=involvedObject.name={pod}");
-        let names_cure = |event: &Value| {
+        let explains_remedy = |event: &Value| {
             event["reason"] == "FailedMount" && text(&event["message"]).contains("put the data of the claim back")
         };
+
         let found = until(&format!("{pod} runs or waits: {data:?}"), || async {
             if let Ok(found) = fs::read_to_string(self.directory.join(pod)) {
                 return Ok(Some(found));
             }
             let events = self.api.get(&events).await?.expect(200)?;
-            ensure!(items(&events).any(names_cure), "{events}");
+            ensure!(items(&events).any(explains_remedy), "{events}");
             Ok(None)
         })
         .await?;
+
         let expected = (data.content != Content::Lost).then(|| data.handle.clone());
         ensure!(found == expected, "{pod} has found {found:?}: {data:?}");
         if found.is_some() {
@@ -330,7 +351,7 @@ impl Model {
 
     fn check_disks(&self) -> Result<()> {
         for data in self.data.iter().filter(|data| !data.is_to_be_deleted()) {
-            let place = self.place_of(data);
+            let place = self.directory_of(data);
             let has_token = fs::read_to_string(place.join("token")).is_ok_and(|token| token == data.handle);
             ensure!(data.content != Content::Token || has_token, "the data is gone: {data:?}");
             ensure!(data.content != Content::Lost || !place.exists(), "a lost directory was created again: {data:?}");
@@ -338,16 +359,18 @@ impl Model {
         Ok(())
     }
 
-    /// With all agents running, each claim is read once more, and only the volumes of the model are left.
+    /// Starts all agents, reads each claim once more, and checks that only the volumes of the model are left.
     async fn finish(&mut self) -> Result<()> {
         for agent in self.agents.iter_mut().filter(|agent| agent.pid().is_err()) {
             agent.start()?;
         }
+
         for step in [Step::Read, Step::Await] {
             for data in std::mem::take(&mut self.data) {
                 self.step_on(step, data).await?;
             }
         }
+
         let is_known = |volume: &Value| self.data.iter().any(|data| volume["metadata"]["name"] == data.volume);
         self.api.wait_until("the end of deleted volumes", VOLUMES, |list| items(list).all(is_known)).await?;
         self.check_disks()
@@ -363,6 +386,7 @@ fn is_deleted(answer: &Value) -> bool {
 async fn run(seed: u64, count: usize) -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     let mut model = Model::new(&cluster, seed).await?;
+
     let steps: Vec<Step> = STEPS.iter().flat_map(|&(step, weight)| std::iter::repeat_n(step, weight)).collect();
     let mut done = 0;
     while done < count {
@@ -373,6 +397,7 @@ async fn run(seed: u64, count: usize) -> Result<()> {
             model.check_disks().with_context(|| format!("seed {seed}"))?;
         }
     }
+
     model.finish().await.with_context(|| format!("seed {seed}"))?;
     drop(model);
     cluster.passed();

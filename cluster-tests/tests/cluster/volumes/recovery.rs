@@ -1,9 +1,12 @@
-//! A model of what users do to get data back, and of what goes wrong meanwhile, in any order. Data goes only when a user's
-//! deletion still stands and its time is over, a command that exits with 0 has done what it says, and a restore that fails leaves
-//! the application running on its data.
+//! A model-based test of the recovery of volumes. It mixes the commands with which users get data back with faults, in
+//! any order, and checks three promises:
 //!
-//! The [`ledger`] says what has to be where. Each of the [`steps`] acts on the [`world`] and notes in the ledger what it expects,
-//! and the [`checks`] then compare the two.
+//! - Data is removed only if a user has deleted it, has not undone that, and the retention time is over.
+//! - A command that exits with 0 has done what it says.
+//! - A restore that fails leaves the application running on its data.
+//!
+//! The [`ledger`] records which data has to be where. Each of the [`steps`] acts on the [`world`], which is the real
+//! cluster, and notes in the ledger what it expects. The [`checks`] then compare the two.
 
 mod checks;
 mod ledger;
@@ -25,6 +28,7 @@ use self::world::World;
 enum Step {
     /// Creates the namespace and the StatefulSet of an application that has none.
     Deploy,
+    /// Adds a row to the application's data.
     Write,
     /// Deletes the claim and its Pod, so that the StatefulSet makes an empty claim.
     DeleteClaim,
@@ -50,12 +54,15 @@ enum Step {
     NarrowDisk,
     FillDisk,
     FreeDisks,
+    /// Moves the clock past the time for which deleted data is kept.
     PassWindow,
+    /// Gives the application a directory that no volume refers to.
     AdoptOrphan,
     RemoveOrphan,
 }
 
-/// Single random steps would rarely meet these situations. Together the stories have every step.
+/// A story is a fixed sequence of steps that leads to a situation which random steps would rarely reach. Together the
+/// stories contain every step.
 const STORIES: [&[Step]; 6] = {
     use Step::*;
     [
@@ -78,10 +85,11 @@ const STORIES: [&[Step]; 6] = {
     ]
 };
 
-/// What a run has come across. The short form proves that it is not idle by meeting all of these.
+/// A notable situation that a run has reached. The short test must reach all of them, which proves that it exercises
+/// the recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Situation {
-    /// The restored control plane has a deletion that was undone since, and whose time is over.
+    /// The restored control plane has a deletion that was undone after its backup, and whose retention time is over.
     UndoneDeletionReturns,
     RestoreMeetsDamage,
     RestoreLacksRoom,
@@ -132,8 +140,8 @@ impl Model {
     }
 }
 
-/// Tells each story once, in a random order.
-async fn tell_stories(seed: u64) -> Result<()> {
+/// Runs each story once, in a random order.
+async fn run_stories(seed: u64) -> Result<()> {
     let mut model = Model::start(seed).await?;
 
     let mut stories = STORIES.to_vec();
@@ -144,22 +152,23 @@ async fn tell_stories(seed: u64) -> Result<()> {
         }
     }
 
-    let missed = Vec::from_iter(STORIES.concat().into_iter().filter(|step| !model.steps_taken.contains(step)));
+    let missed: Vec<_> = STORIES.concat().into_iter().filter(|step| !model.steps_taken.contains(step)).collect();
     ensure!(missed.is_empty(), "the seed does not reach {missed:?}");
     ensure!(model.situations == SITUATIONS.into(), "the seed reaches only {:?}", model.situations);
+
     model.world.finish();
     Ok(())
 }
 
-/// Each application follows random stories, and every third step is any other one.
+/// Lets each application follow random stories, with a random step in place of every third step on average.
 async fn mix_stories(seed: u64, count: usize) -> Result<()> {
     let mut model = Model::start(seed).await?;
     let steps = Vec::from_iter(BTreeSet::from_iter(STORIES.concat()));
 
-    let mut untold = App::ALL.map(|_| Vec::new());
+    let mut remaining_steps = App::ALL.map(|_| Vec::new());
     for _ in 0..count {
         let index = model.rng.index(App::ALL.len());
-        let story = &mut untold[index];
+        let story = &mut remaining_steps[index];
         if story.is_empty() {
             story.extend(model.rng.one(&STORIES).iter().rev());
             story.push(Step::Deploy);
@@ -177,7 +186,7 @@ async fn mix_stories(seed: u64, count: usize) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, nodes"]
 async fn only_deleted_data_goes() -> Result<()> {
-    tell_stories(1).await
+    run_stories(1).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,5 @@
-//! What holds after every step. Lost data fails a check at once, and all else may take its time.
+//! The invariants that the recovery model checks after every step. They compare the real cluster (the *world*) with the
+//! expected state (the *ledger*). Lost data fails a check at once; every other invariant is retried until it holds.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{elements, items};
@@ -19,6 +20,7 @@ impl Model {
         self.await_expiry().await?;
 
         let settled = until("the world is as the ledger says", || async {
+            // The inner error ends the retries.
             if let Err(loss) = self.check_disks() {
                 return Ok(Err(loss));
             }
@@ -31,16 +33,19 @@ impl Model {
         self.check_disks()
     }
 
-    /// A full disk ends the time of deleted data, as the manual says.
+    /// Whether deleted data is due for removal: its retention time is over, or its disk is full.
     fn is_expired(&self, data: &Data) -> bool {
         let is_full = self.world.nodes[data.place.node].room == Room::Full;
         data.deleted_at.is_some_and(|deleted_at| is_full || self.world.now() >= deleted_at + WINDOW)
     }
 
-    /// Data whose time is over has to go, unless its volume is retained. It then counts as an orphan.
+    /// Waits until expired data is removed. Data of a volume with the policy `Retain` stays, and then counts as an
+    /// orphan.
     async fn await_expiry(&mut self) -> Result<()> {
         let expired = self.ledger.data.iter().filter(|data| self.is_expired(data));
-        for place in Vec::from_iter(expired.map(|data| data.place.clone())) {
+        let expired: Vec<_> = expired.map(|data| data.place.clone()).collect();
+
+        for place in expired {
             let is_retained = until(&format!("the end of {place:?}"), || async {
                 let volume = self.world.api.get(&format!("{VOLUMES}/{}", place.handle)).await?.body;
                 let is_retained = volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain";
@@ -59,6 +64,7 @@ impl Model {
         Ok(())
     }
 
+    /// Checks that every directory of the ledger has exactly its rows.
     fn check_disks(&self) -> Result<()> {
         for data in &self.ledger.data {
             let rows = read_rows(&self.world.locate(&data.place)).with_context(|| format!("data is lost: {data:?}"))?;
@@ -67,6 +73,7 @@ impl Model {
         Ok(())
     }
 
+    /// Checks that each application's Pod sees the expected data, and that deleted applications are gone.
     async fn check_applications(&self) -> Result<()> {
         for app in App::ALL {
             if !self.ledger.bindings.contains_key(&app) {
@@ -81,7 +88,7 @@ impl Model {
         Ok(())
     }
 
-    /// A restore leaves nothing behind, and no directory comes back empty.
+    /// Checks that restores leave no directory or volume behind, and that no directory is recreated empty.
     async fn check_leftovers(&self) -> Result<()> {
         for (name, node) in NODES.iter().zip(&self.world.nodes) {
             let mut left = node.list_handles();
@@ -96,7 +103,8 @@ impl Model {
         Ok(())
     }
 
-    /// Deleted data and backups are in the catalogue. All other data without a claim is an orphan, which nothing deletes.
+    /// Checks that users can find all data: deleted data and backups in the catalogue, and all other data without a
+    /// claim in the list of orphans.
     async fn check_reachability(&self) -> Result<()> {
         let unbound = self.ledger.data.iter().filter(|data| !self.ledger.is_bound(&data.place));
         let (deleted, orphaned): (Vec<_>, Vec<_>) = unbound.partition(|data| data.deleted_at.is_some());

@@ -1,4 +1,5 @@
-//! [`Ledger`]: what has to be where, by what the users have done. Nothing in it is read from the state of the control plane.
+//! [`Ledger`]: the expected state of the recovery model. It records which data has to be in which directory, derived
+//! only from the users' actions and never from the state of the control plane.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,14 +29,16 @@ pub(super) struct Place {
     pub(super) handle: String,
 }
 
+/// The expected content of one volume's directory.
 #[derive(Debug)]
 pub(super) struct Data {
     pub(super) place: Place,
     pub(super) rows: Rows,
-    /// When a user deleted or replaced it, if that still stands.
+    /// When a user deleted or replaced the data, unless that has been undone.
     pub(super) deleted_at: Option<Duration>,
 }
 
+/// A backup of an application's volume.
 #[derive(Debug, Clone)]
 pub(super) struct Backup {
     pub(super) app: App,
@@ -45,6 +48,7 @@ pub(super) struct Backup {
     pub(super) rows: Rows,
     /// Whether its repository was damaged after it was taken. Only then may its restore fail.
     pub(super) is_suspect: bool,
+    /// Whether its repository was already damaged when it was taken.
     pub(super) follows_damage: bool,
 }
 
@@ -61,12 +65,14 @@ pub(super) struct SavedState {
     pub(super) file: PathBuf,
     pub(super) bindings: BTreeMap<App, Place>,
     pub(super) deletions: Vec<(Place, Duration)>,
+    /// The epoch in which the backup was taken, after the epochs that it descends from.
     lineage: Vec<u32>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// The applications that exist. After a restore of the control plane, one may have a place whose data has gone for good.
+    /// The directory of each application that exists. After a restore of the control plane, the data in such a
+    /// directory may be gone for good.
     pub(super) bindings: BTreeMap<App, Place>,
     /// All directories, the oldest first.
     pub(super) data: Vec<Data>,
@@ -98,6 +104,7 @@ impl Ledger {
         epoch == self.epoch || self.ancestors.contains(&epoch)
     }
 
+    /// Adds a new row to the data at `place`, and returns the row's number.
     pub(super) fn add_row(&mut self, place: &Place) -> u64 {
         self.rows_written += 1;
         for data in self.data.iter_mut().filter(|data| data.place == *place) {
@@ -131,7 +138,8 @@ impl Ledger {
         SavedState { file, bindings: self.bindings.clone(), deletions: deletions.collect(), lineage }
     }
 
-    /// No deletion stands after a restore of the control plane, and its history is gone.
+    /// Notes a restore of the control plane, which cancels all pending deletions and discards the commands that could
+    /// be undone.
     pub(super) fn return_to(&mut self, state: &SavedState) {
         self.epoch += 1;
         self.ancestors.clone_from(&state.lineage);

@@ -1,4 +1,5 @@
-//! [`Node`]: an agent with restic, whose volumes are on a small disk. Only a mount namespace has that disk, so it ends with the test.
+//! [`Node`]: an agent with restic, whose volumes are on a small tmpfs that the test can fill. The tmpfs is mounted in a
+//! mount namespace of its own, so it disappears with the test.
 
 use std::env::{join_paths, split_paths, var_os};
 use std::fs;
@@ -15,17 +16,22 @@ use rustix::process::Signal;
 
 use crate::volumes::agents::prepare_agent;
 
+/// The script that mounts the tmpfs, and then keeps its mount namespace alive.
 const HOLD_DISK: &str =
     r#"mkdir -p -m 700 "$0" && mount -t tmpfs -o size=64m,mode=700 tmpfs "$0" && echo mounted && exec cat"#;
-/// The agent deletes kept data below a quarter of the disk, and a restore has to leave 18 MiB.
+/// The free space of a narrow disk, 17.5 MiB. The agent deletes kept data when less than a quarter of the disk is free,
+/// and a restore has to leave 18 MiB.
 const NARROW_BYTES: u64 = 35 << 19;
+/// The file that takes up space on the disk.
 const BALLAST: &str = ".ballast";
-/// Where the agent has the directories that are not whole yet, or no longer.
+/// The agent's directories for volumes that are being filled, created or deleted.
 const WORK_DIRECTORIES: [&str; 3] = [".fill", ".new", ".deleted"];
 
+/// How much free space a node's disk has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Room {
     Ample,
+    /// Too little for a restore, but enough to keep deleted data.
     Narrow,
     Full,
 }
@@ -97,7 +103,8 @@ impl Node {
         Ok(())
     }
 
-    /// Makes restic write before it can read. Without the directories, it would do without a cache.
+    /// Removes the files of restic's cache, so that restic has to write before it can read. The directories stay, since
+    /// restic would otherwise run without a cache.
     fn empty_cache(&self) -> Result<()> {
         let has_hash = |path: &PathBuf| path.file_name().is_some_and(|name| name.len() == 64);
         for path in files::walk(&self.volumes.join(".cache")).unwrap_or_default() {
@@ -109,7 +116,7 @@ impl Node {
     }
 }
 
-/// An agent that is killed would leave its Pods running.
+/// Stops the agent gracefully, since a killed agent would leave its Pods running.
 impl Drop for Node {
     fn drop(&mut self) {
         let _gone = self.agent.signal(Signal::CONT).and_then(|()| self.agent.signal(Signal::TERM));
@@ -120,7 +127,8 @@ impl Drop for Node {
     }
 }
 
-/// The other programs of the test hosts need not run on this machine, so only restic gets a link in `directory`.
+/// Puts restic on the agent's `PATH`, through a link in `directory`. The other programs of the test hosts are left out,
+/// since they may not run on this machine.
 fn add_restic(agent: &mut Process, directory: &Path) -> Result<()> {
     let programs = var_os("QUILTD_NODE_PROGRAMS")
         .context("this test needs restic: set QUILTD_NODE_PROGRAMS to what `cargo xtask nodes` prints")?;

@@ -1,4 +1,5 @@
-//! The data of an application: one file for each row. A later backup therefore relies on the files of earlier ones.
+//! Writes and reads the data of the recovery model's applications. Each numbered row is a file of its own, so a later
+//! backup relies on the files that earlier backups have stored.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,14 +10,15 @@ use quilt_test_support::Rng;
 
 const ROW_BYTES: usize = 8 << 10;
 
-/// No number is written twice in a run, so the rows tell each version of the data from all others.
+/// The numbers of the rows in a directory. No number is written twice in a run, so the set identifies a version of the
+/// data.
 pub(super) type Rows = BTreeSet<u64>;
 
 pub(super) fn write_row(directory: &Path, row: u64) -> Result<()> {
     Ok(fs::write(directory.join(row.to_string()), Rng::new(row).bytes(ROW_BYTES))?)
 }
 
-/// Fails if a file is no row, or has other content than was written.
+/// Returns the rows in a directory. Fails if a file is not a row, or has other content than was written.
 pub(super) fn read_rows(directory: &Path) -> Result<Rows> {
     let mut rows = Rows::new();
     for entry in fs::read_dir(directory).with_context(|| format!("{} is gone", directory.display()))? {

@@ -1,4 +1,5 @@
-//! What each [`Step`] does, and what it expects. A step returns `None` if it is not possible now.
+//! The steps of the recovery model. Each [`Step`] acts on the real cluster (`self.world`), and notes the expected
+//! result in `self.ledger`. An *orphan* is a directory with data that no claim uses and that is not due for deletion.
 
 mod backups;
 mod restores;
@@ -15,6 +16,7 @@ use super::rows::{Rows, write_row};
 use super::world::{CLAIM, WINDOW};
 use super::{Model, Situation, Step};
 
+/// The result of a step: `None` if the step is not possible in the present state.
 type Taken = Result<Option<()>>;
 
 impl Model {
@@ -67,11 +69,14 @@ impl Model {
         Ok(())
     }
 
-    /// Notes that the last command has taken the data from an application, if that still had any.
+    /// Notes that the last command has taken the data from an application, and remembers the command for an undo if the
+    /// data still exists.
     async fn release(&mut self, app: App) -> Result<()> {
         self.ledger.last_commands.remove(&app);
         let former = self.ledger.release(app, self.world.now());
-        if let Some(former) = former.filter(|former| self.ledger.find_data(former).is_some()) {
+        if let Some(former) = former
+            && self.ledger.find_data(&former).is_some()
+        {
             let id = self.world.find_last_command(app).await?;
             self.ledger.last_commands.insert(app, Command { id, former });
         }
@@ -94,7 +99,9 @@ impl Model {
         }
 
         let pod = self.world.find_pod(app).await?;
-        write_row(&pod.locate_data(), self.ledger.add_row(&pod.place)).map(Some)
+        let directory = pod.locate_data();
+        let row = self.ledger.add_row(&pod.place);
+        write_row(&directory, row).map(Some)
     }
 
     async fn delete_claim(&mut self, app: App) -> Taken {
@@ -118,7 +125,8 @@ impl Model {
         self.release(app).await.map(Some)
     }
 
-    /// An undo succeeds exactly if the data still exists.
+    /// Undoes the last command that took data from the application. That must succeed if and only if the data still
+    /// exists.
     async fn undo(&mut self, app: App) -> Taken {
         let Some(Command { id, former }) = self.ledger.last_commands.remove(&app) else { return Ok(None) };
         let line = format!("undo {id} --yes");
@@ -163,7 +171,7 @@ impl Model {
 
     async fn choose_orphan(&mut self) -> Result<Option<Place>> {
         let listed = self.world.list("orphans").await?;
-        let mut places = Vec::from_iter(self.ledger.data.iter().map(|data| data.place.clone()));
+        let mut places: Vec<_> = self.ledger.data.iter().map(|data| data.place.clone()).collect();
         places.retain(|place| elements(&listed["orphans"]).any(|orphan| orphan["name"] == place.handle));
 
         ensure!(!places.iter().any(|place| self.ledger.is_bound(place)), "data in use is an orphan: {listed}");

@@ -1,4 +1,5 @@
-//! [`World`]: one replica whose clock can jump, two nodes, a bucket, and the requests of their user.
+//! [`World`]: the real cluster that the recovery model acts on, with the requests and commands of its user. It has one
+//! replica whose clock can jump, two nodes, and a mock S3 bucket.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,10 +19,10 @@ use super::ledger::{App, Place};
 use super::node::Node;
 use crate::volumes::agents::NODES;
 
-/// The default of `--history-window`.
+/// How long deleted data is kept: the default of `--history-window`.
 pub(super) const WINDOW: Duration = Duration::from_secs(3_600);
 pub(super) const CLAIM: &str = "data-db-0";
-/// Kubernetes turns `$$` into `$`.
+/// The application's script, which writes its process ID to a file. Kubernetes turns `$$` into `$`.
 const APPLICATION: &str = r#"cd -P "$QUILT_ROOT/data" && echo $$$$ > "$0/$POD_UID" && exec sleep 3600"#;
 
 /// The process of an application.
@@ -40,7 +41,7 @@ impl RunningPod {
 }
 
 pub(super) struct World {
-    /// They stop before the cluster does.
+    /// The nodes come first, so that they are dropped before the cluster.
     pub(super) nodes: Vec<Node>,
     pub(super) api: Client,
     pub(super) cli: Cli,
@@ -49,6 +50,7 @@ pub(super) struct World {
     started_at: Instant,
     /// How far the clock of the control plane is ahead.
     skipped: Duration,
+    /// The number of names that have been generated.
     names: u32,
 }
 
@@ -99,7 +101,8 @@ impl World {
         self.nodes[place.node].locate(&place.handle)
     }
 
-    /// The replica is down meanwhile, because its timers do not follow a jump of the clock.
+    /// Moves the replica's clock forward by [`WINDOW`]. The replica is down meanwhile, because its timers do not follow
+    /// a jump of the clock.
     pub(super) async fn pass_window(&mut self) -> Result<()> {
         self.cluster.kill(1).await?;
         self.skipped += WINDOW;
@@ -185,7 +188,7 @@ impl World {
         Ok(serde_json::from_str(&self.cli.run(&format!("backup volume {verb} -o json")).await?)?)
     }
 
-    /// Fails unless the Pod of an application is ready, and its process runs in the directory of its claim.
+    /// Returns the Pod of an application. Fails unless it is ready, and its process runs in the directory of its claim.
     pub(super) async fn find_pod(&self, app: App) -> Result<RunningPod> {
         let pod = self.api.get(&format!("/api/v1/namespaces/{app}/pods/db-0")).await?.expect(200)?;
         ensure!(condition(&pod, "Ready") && pod["metadata"]["deletionTimestamp"].is_null(), "not ready: {pod}");

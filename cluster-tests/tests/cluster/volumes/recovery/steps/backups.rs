@@ -1,4 +1,4 @@
-//! The steps that take backups of claims, and damage them.
+//! The steps of the recovery model that take backups of claims, and that damage the files of their restic repositories.
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{elements, text};
@@ -12,13 +12,17 @@ use crate::volumes::recovery::world::CLAIM;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Damage {
+    /// A file is removed.
     Deletion,
+    /// A file loses its second half.
     Truncation,
+    /// One byte of a file changes.
     Decay,
 }
 
 impl Model {
-    /// Only a full disk may fail a backup. A damaged repository has to be repaired.
+    /// Takes a backup of the application's claim. It may fail only on a full disk: a damaged repository has to be
+    /// repaired.
     pub(super) async fn take_backup(&mut self, app: App) -> Taken {
         let Some(data) = self.ledger.find_data_of(app) else { return Ok(None) };
         let output = self.world.cli.shell(&format!("quiltd backup volume take {CLAIM} --namespace {app}")).await?;
@@ -55,7 +59,7 @@ impl Model {
         let kind =
             if damage == Damage::Decay { "data" } else { *self.rng.one(&["data", "data", "index", "snapshots"]) };
         let mut keys = self.world.bucket.keys_with(&format!("/{}/{kind}/", newest.repository));
-        // The names differ in each run, and the largest file has rows.
+        // The files are sorted by size, since their names differ in each run. The largest file contains rows.
         keys.sort_by_key(|key| self.world.bucket.state().objects[key].len());
         let Some(key) = self.choose(&keys) else { return Ok(None) };
 

@@ -1,4 +1,4 @@
-//! The steps that restore claims.
+//! The steps of the recovery model that restore a claim, from a backup or from the kept volume of a deleted claim.
 
 use std::process::ExitStatus;
 
@@ -15,16 +15,21 @@ use crate::volumes::recovery::node::Room;
 use crate::volumes::recovery::world::CLAIM;
 use crate::volumes::recovery::{Model, Situation};
 
+/// A fault that happens while a restore fills the new volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Disturbance {
+    /// The user presses Ctrl-C.
     Interrupt,
+    /// The agent is killed and started again.
     Crash,
 }
 
 impl Model {
+    /// Restores a random backup of the application, sometimes to the other node. A failure needs a reason, and must
+    /// leave the Pod alone.
     pub(super) async fn restore_backup(&mut self, app: App, disturbance: Option<Disturbance>) -> Taken {
         let Some(present) = self.ledger.bindings.get(&app).cloned() else { return Ok(None) };
-        let backups = Vec::from_iter(self.ledger.backups.iter().filter(|backup| backup.app == app).cloned());
+        let backups: Vec<_> = self.ledger.backups.iter().filter(|backup| backup.app == app).cloned().collect();
         let Some(backup) = self.choose(&backups) else { return Ok(None) };
 
         let mut line = format!("backup volume restore {CLAIM} --namespace {app} --backup {} --yes", backup.id);
@@ -44,7 +49,9 @@ impl Model {
             self.release(app).await?;
             self.bind_new_volume(app, backup.rows).await?;
             ensure!(self.ledger.bindings[&app].node == node, "the data is not on {}", NODES[node]);
-            self.situations.extend(backup.follows_damage.then_some(Situation::BackupAfterDamageIsRestored));
+            if backup.follows_damage {
+                self.situations.insert(Situation::BackupAfterDamageIsRestored);
+            }
             return Ok(Some(()));
         }
 
@@ -77,7 +84,7 @@ impl Model {
             .await?;
 
             match disturbance {
-                // The agent stands still, so that the interruption comes before the switch.
+                // The agent is paused, so that the interruption comes before the claim switches to the new volume.
                 Disturbance::Interrupt => {
                     node.agent.signal(Signal::STOP)?;
                     signal(pid, Signal::INT)?;
@@ -100,7 +107,7 @@ impl Model {
         }
 
         let catalog = self.world.list(&format!("list {CLAIM} --namespace {app}")).await?;
-        let mut places = Vec::from_iter(self.ledger.data.iter().map(|data| data.place.clone()));
+        let mut places: Vec<_> = self.ledger.data.iter().map(|data| data.place.clone()).collect();
         places.retain(|place| elements(&catalog["kept_volumes"]).any(|kept| kept["volume"] == place.handle));
         let Some(place) = self.choose(&places) else { return Ok(None) };
 
