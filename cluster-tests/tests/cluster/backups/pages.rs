@@ -1,4 +1,5 @@
-//! The pages about backups, on hosts with real containers and with SeaweedFS as the store.
+//! Runs the commands of the manual's pages about backups, on simulated hosts with real containers, and with SeaweedFS
+//! as the S3 store. The scripts here run between the pages' commands, to cause faults and to check results.
 
 mod database;
 mod total_loss;
@@ -8,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
 use cluster_tests::pages::{self, Page};
 
-/// SeaweedFS listens on loopback. nginx serves it to the hosts as `https://s3.example.org`.
+/// Starts SeaweedFS on loopback. nginx serves it to the hosts as `https://s3.example.org`.
 ///
 /// Without `-master.port.grpc`, the master redirects the other components to itself. If one of them reconnects too quickly,
 /// both then spin for as long as they run (seaweedfs/seaweedfs#10892).
@@ -27,6 +28,7 @@ eval "$name"
 for host in /run/hosts/*; do ssh "${host##*/}" "$name; cat > /etc/ssl/certs/ca-certificates.crt" < s3.crt; done
 "#;
 
+/// Creates the bucket, and checks the errors for an unknown certificate and for a wrong key.
 const CREATE_BUCKET: &str = r#"
 until curl -fs -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user EXAMPLEID:example-secret http://127.0.0.1:8333/backups; do
     sleep 0.2
@@ -41,7 +43,7 @@ list example-secret s3://backups --s3-ca s3.crt | grep 'no backups found'
 cp s3.crt /etc/ssl/certs/ca-certificates.crt
 "#;
 
-/// The ConfigMaps make an upload in several parts.
+/// Joins two nodes and starts a Pod on each. The ConfigMaps make the backup large enough for a multipart upload.
 const START_WORK: &str = r#"
 for n in 4 5; do
     echo 'mirrors: {docker.io: {endpoint: ["http://10.0.0.254:5000"]}}' | ssh 10.0.0.$n 'cat > /etc/registries.yaml'
@@ -53,7 +55,7 @@ kubectl create secret generic kept --from-literal k=v
 kubectl wait pod --all --for condition=Ready --timeout 2m
 "#;
 
-/// The start time of each container's first process, read through the control plane and the agents.
+/// Prints what a restore must preserve: the identity of each Pod, the start time of its first process, and a Secret.
 const DESCRIBE_WORK: &str = r#"
 for n in 4 5; do
     until kubectl exec web-$n -- cut -d ' ' -f 22 /proc/1/stat; do sleep 0.2; done
@@ -62,7 +64,7 @@ done
 kubectl get secret kept -o 'jsonpath={.data.k}'
 "#;
 
-/// At the backup, the claim `undone` is deleted. That is undone afterwards, and the claim `newer` is created.
+/// Takes a backup in which the claim `undone` is deleted. Then it undoes that deletion, and creates the claim `newer`.
 const OUTDATE_BACKUP: &str = r#"
 create() {
     kubectl create -f - <<END
@@ -86,6 +88,7 @@ quiltd undo last --yes
 create newer
 "#;
 
+/// Adopts the directories that the restored control plane has no claim for, and checks their data.
 const ADOPT_ORPHANS: &str = r#"
 list() { quiltd backup volume orphans -o json | jq -r '[.orphans[] | "\(.claim) \(.state)"] | sort | join(", ")'; }
 until [ "$(list)" = 'default/newer unknown, default/undone retained' ]; do sleep 0.2; done
@@ -98,7 +101,7 @@ for claim in newer undone; do
 done
 "#;
 
-/// A disk without room for a backup does not stop uploads.
+/// Checks that a disk without room for a backup does not stop uploads.
 const TAKE_WITHOUT_ROOM: &str = r#"
 for n in 1 2 3; do
     ssh -n 10.0.0.$n 'mkdir -p /var/lib/quiltd/backups; mount -t tmpfs -o size=30m tmpfs /var/lib/quiltd/backups'
@@ -109,17 +112,19 @@ grep 'but a backup and the reserve need' taken
 grep s3://backups/prod/ taken
 "#;
 
-/// The files of a host are in its memory.
+/// Kills the hosts of all replicas. That destroys their files, which are in memory.
 const LOSE_HOSTS: &str = r#"
 for n in 1 2 3; do ip link delete host-$n; kill -KILL "$(< /run/hosts/10.0.0.$n)"; rm /run/hosts/10.0.0.$n; done
 "#;
 
+/// Checks that the restored control plane starts Pods and uploads backups.
 const RUN_MORE: &str = r#"
 for n in 4 5; do kubectl run new-$n --image nginx:1.21 --overrides '{"spec": {"nodeName": "host-'$n'"}}'; done
 kubectl wait pod --all --for condition=Ready --timeout 2m
 quiltd backup take | grep s3://backups/prod/
 "#;
 
+/// Adds the hosts' logs to an error.
 async fn add_logs(hosts: &Hosts, result: Result<()>) -> Result<()> {
     let Err(error) = result else { return Ok(()) };
     Err(error.context(hosts.logs(12).await))
@@ -142,7 +147,7 @@ async fn nodes_and_their_volumes_outlive_all_replicas() -> Result<()> {
     add_logs(&hosts, replace_all_hosts(&hosts).await).await
 }
 
-/// The blocks of a page before the first one with this text, and the others.
+/// Splits a page before its first block that contains `text`.
 fn split_page(name: &str, text: &str) -> Result<(Page, Page)> {
     let mut before = pages::load(name)?;
     let place = before.blocks.iter().position(|block| block.text.contains(text)).context("a block")?;
@@ -160,6 +165,7 @@ async fn start_store_and_replicas(hosts: &Hosts) -> Result<()> {
 
 async fn replace_all_hosts(hosts: &Hosts) -> Result<()> {
     let (before, after) = split_page(pages::S3_BACKUPS, "backup list s3://")?;
+
     start_store_and_replicas(hosts).await?;
     hosts.run(START_WORK).await?;
     hosts.run(CREATE_BUCKET).await?;
@@ -172,6 +178,7 @@ async fn replace_all_hosts(hosts: &Hosts) -> Result<()> {
     hosts.follow(&after).await?;
     hosts.run(ADOPT_ORPHANS).await?;
     hosts.run(RUN_MORE).await?;
+
     let found = hosts.run(DESCRIBE_WORK).await?;
     ensure!(found == work && work.contains("containerd://") && work.ends_with("dg=="), "{work}\nbecame\n{found}");
     Ok(())

@@ -1,11 +1,12 @@
-//! On host-2: NFS volumes, the size of a claim, and the data of a deleted claim under disk pressure.
+//! Checks claims with real containers on host-2: NFS volumes, the reported size of a claim, and the removal of a
+//! deleted claim's data under disk pressure.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
 
 use super::run_checks;
 
-/// `run POD VOLUME` creates a Pod that has the volume at `/v`.
+/// Shell functions for all scripts. `run POD VOLUME` creates a Pod that has the volume at `/v`.
 const PRELUDE: &str = r#"kubectl() { command kubectl -n claims "$@"; }
     on() { ssh -n root@10.0.0.2 "set -e; $1"; }
     eventually() { until eval "$1" &> /dev/null; do sleep 0.2; done; }
@@ -19,6 +20,7 @@ const PRELUDE: &str = r#"kubectl() { command kubectl -n claims "$@"; }
 END
     }"#;
 
+/// Creates the volumes, claims and Pods, and writes 60 MiB into the 1 MiB claim `large`.
 const OBJECTS: &str = r#"kubectl create namespace claims; create <<END
 {apiVersion: v1, kind: PersistentVolume, metadata: {name: shared}, spec: {accessModes: [ReadWriteMany], capacity: {storage: 1Mi},
   mountOptions: [nfsvers=4.1, bg], nfs: {server: 10.0.0.2, path: /}}}
@@ -51,6 +53,7 @@ END
         chmod +x mount.nfs; scp mount.nfs root@10.0.0.2:/usr/sbin/
     fi"#;
 
+/// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 5] = [
     (
         "run reader 'nfs: {server: 10.0.0.2, path: /, readOnly: true}'; run wrong 'nfs: {server: 10.0.0.2, path: /absent}'

@@ -1,4 +1,5 @@
-//! What Kubernetes has added to its conformance suite since 1.20, by the scripts in `cluster-tests/conformance/`.
+//! Runs the scripts in `cluster-tests/conformance/`, which check the behaviours that Kubernetes has added to its
+//! conformance suite since 1.20.
 
 use std::process::Command;
 
@@ -24,20 +25,22 @@ async fn the_behaviours_of_nodes_hold() -> Result<()> {
     check("^node/").await
 }
 
+/// Copies the scripts to the hosts, and runs `conformance/run` with these options.
 async fn check(options: &str) -> Result<()> {
     let hosts = boot().await?;
     let scripts = concat!(env!("CARGO_MANIFEST_DIR"), "/conformance");
     let home = format!("/proc/{}/root/root", hosts.pid());
     ensure!(Command::new("cp").args(["-r", scripts, &home]).status()?.success(), "cannot copy {scripts}");
+
     let run = async {
-        // It may take longer than one script is allowed to.
+        // The suite runs in the background and is polled, since it may exceed the time limit of one script.
         hosts.run(&format!("(conformance/run {options} && touch passed || true; touch ended) &> report &")).await?;
-        while hosts
-            .run("timeout 100 sh -c 'until [ -e ended ]; do sleep 0.5; done' || echo runs")
-            .await?
-            .contains("runs")
-        {}
-        hosts.run("cat report; [ -e passed ]").await.map(|report| println!("{report}"))
+        let poll = "timeout 100 sh -c 'until [ -e ended ]; do sleep 0.5; done' || echo runs";
+        while hosts.run(poll).await?.contains("runs") {}
+
+        let report = hosts.run("cat report; [ -e passed ]").await?;
+        println!("{report}");
+        anyhow::Ok(())
     };
     with_agents(&hosts, "", run).await
 }

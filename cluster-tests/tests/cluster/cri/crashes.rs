@@ -9,13 +9,15 @@ use serde_json::json;
 
 const PODS: usize = 2;
 
-const VICTIMS: [&str; 3] = [
+/// The scripts that kill the agent, containerd, or both.
+const KILL_SCRIPTS: [&str; 3] = [
     "systemctl kill --signal=KILL quiltd-agent; systemctl restart quiltd-agent",
     "pkill -KILL -x containerd || true",
     "systemctl kill --signal=KILL quiltd-agent; pkill -KILL -x containerd || true; systemctl restart quiltd-agent",
 ];
 
-/// All that a Pod has on its host: processes, containers, mounts, links, addresses, cgroups, files and rules.
+/// Lists everything that a Pod has on its host: processes, containers, mounts, links, addresses, cgroups, files and
+/// rules.
 const INVENTORY: &str = r#"
     pgrep -a 'containerd-shim|pause|sleep|runc' | grep -v 'sleep infinity' | cut -d ' ' -f 2-
     ctr -a "$(find /run /var/lib/quilt-agent -name containerd.sock -print -quit)" -n k8s.io containers list -q
@@ -27,7 +29,8 @@ const INVENTORY: &str = r#"
     # The agent's own ports change with each start, and it renews the elements that say that it serves the API and DNS.
     nft list ruleset | sed -E '/ (10.244.0.1|10.96.0.1|10.96.0.10) expires /d; s/[0-9]{5}/PORT/g'"#;
 
-/// Each Pod has what takes a step to set up and to remove: a policy, a port of the host, and a volume in memory.
+/// Returns the Pods. Each has a network policy, a host port and a volume in memory, which all need their own set-up and
+/// removal.
 fn manifest() -> String {
     let pods = (0..PODS).map(|n| {
         let main = json!({"name": "main", "image": "nginx:1.21", "command": ["sleep", format!("100{n}")],
@@ -45,7 +48,8 @@ fn manifest() -> String {
 pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
     let create = "kubectl apply -f pods.json";
     let ready = "kubectl wait --for=condition=Ready pods --all --timeout=3m";
-    // The first Pods leave what all share, such as their image.
+
+    // The first Pods leave behind what all Pods share, such as their image, so the baseline is taken after them.
     hosts.run(&format!("echo '{}' > pods.json; {create}; {ready}; kubectl delete pods --all", manifest())).await?;
     let before = until("the end of the first Pods", || async {
         let inventory = hosts.run_on(1, INVENTORY).await?;
@@ -56,13 +60,15 @@ pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
         Ok(inventory)
     });
     let before = before.await?;
+
     let mut rng = Rng::new(1);
     for round in 0..rounds {
-        let victim = VICTIMS[round % VICTIMS.len()];
+        let victim = KILL_SCRIPTS[round % KILL_SCRIPTS.len()];
         let starting = rng.below(1_000);
         let ending = rng.below(3_000);
         let state = format!("round {round}, {starting} ms into the start and {ending} ms into the end: {victim}");
         println!("{state}");
+
         let kill = async |ms: u64| hosts.run_on(1, &format!("sleep {ms}e-3; {victim}")).await;
         hosts.run(create).await?;
         kill(starting).await?;
@@ -70,12 +76,13 @@ pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
         until("each Pod runs once", || async {
             let running = hosts.run_on(1, "pgrep -af '^sleep 100' | cut -d ' ' -f 3 | sort | xargs").await?;
             let running: Vec<&str> = running.split_whitespace().collect();
-            // A second one is wrong at any time, so it is not waited out.
+            // A duplicate is wrong at any time, so it panics instead of being retried.
             assert!(running.windows(2).all(|pair| pair[0] != pair[1]), "{state}: a Pod runs twice: {running:?}");
             ensure!(running.len() == PODS, "these run: {running:?}");
             Ok(())
         })
         .await?;
+
         hosts.run("kubectl delete pods --all --wait=false").await?;
         kill(ending).await?;
         hosts.run("kubectl wait --for=delete pods --all --timeout=3m").await.with_context(|| state.clone())?;

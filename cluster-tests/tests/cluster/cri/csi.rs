@@ -1,4 +1,5 @@
-//! Volumes of a CSI driver on host-1. The driver is the example `csi_driver`, in a Pod. A script plays its attacher and resizer.
+//! Checks the volumes of a CSI driver on host-1. The driver is the example `csi_driver`, in a Pod. Scripts stand in for
+//! its external attacher and resizer.
 
 use anyhow::{Context, Result};
 use cluster_tests::binary;
@@ -7,8 +8,8 @@ use quilt_test_support::Rng;
 
 use super::run_checks;
 
-/// `claim NAME MODE` creates a volume with its claim. `run POD VOLUME USE` creates a Pod with the volume `v`.
-/// `grow NAME` leaves the expansion of a claim to its node.
+/// Shell functions for all scripts. `claim NAME MODE` creates a volume with its claim. `run POD VOLUME USE` creates a
+/// Pod with the volume `v`. `grow NAME` expands a claim up to the step that its node has to take.
 const PRELUDE: &str = r#"kubectl() { command kubectl -n csi "$@"; }
     on() { ssh -n root@10.0.0.1 "set -e; $1"; }
     eventually() { until eval "$1" &> /dev/null; do sleep 0.2; done; }
@@ -46,6 +47,7 @@ END
     mounted='volumeMounts: [{name: v, mountPath: /v}, {name: v, mountPath: /part, subPath: part}]'
     device='volumeDevices: [{name: v, devicePath: /dev/xvda}]'"#;
 
+/// Creates the disks, the driver's Pod and objects, and the claims.
 const INSTALL: &str = r#"kubectl create namespace csi; kubectl create secret generic key --from-literal=password=open
     on 'mkdir -p /var/lib/disks/{files,failing,locked}; mount --bind -o ro /var/lib/disks/locked{,}
         mknod /var/lib/disks/raw b 60 5'
@@ -65,6 +67,7 @@ const INSTALL: &str = r#"kubectl create namespace csi; kubectl create secret gen
 END
     claim files Filesystem; claim raw Block; claim absent Filesystem; claim failing Filesystem; claim locked Filesystem"#;
 
+/// Marks every VolumeAttachment as attached, in the background.
 const ATTACHER: &str = r#"kubectl get volumeattachments --watch -o name | while read -r name; do
         kubectl patch $name --subresource=status --type=merge -p '{"status": {"attached": true, "attachmentMetadata": {"device": "x"}}}' || true
     done &> /dev/null &"#;
@@ -77,6 +80,7 @@ const NOTHING_LEFT: &str = r#"eventually '[ -z "$(status volumesInUse)$(kubectl 
 
 const KILL_AGENT: &str = "systemctl kill --signal=KILL quiltd-agent; systemctl restart quiltd-agent";
 
+/// Scripts with their expected output, for the time before the attacher runs.
 const BEFORE_ATTACHING: [(&str, &str); 3] = [
     (
         r"eventually 'kubectl get csinode host-1'; kubectl get csinode host-1 -o 'jsonpath={.spec.drivers[0]}'",
@@ -89,6 +93,7 @@ const BEFORE_ATTACHING: [(&str, &str); 3] = [
     ),
 ];
 
+/// Scripts with their expected output, for the time after the attacher has started.
 const USING: [(&str, &str); 11] = [
     (
         "run two; ready one two; kubectl exec one -- sh -c 'echo kept > /v/note; stat -c %a:%g /v'; mounts",
@@ -145,7 +150,8 @@ const USING: [(&str, &str); 11] = [
         on 'grep -o "required_bytes: [0-9]*" /var/lib/disks/files.expand'"#,
         "required_bytes: 2097152",
     ),
-    // As after a restart of the host: the containers and all mounts are gone, and only the agent's records are left.
+    // This simulates a restart of the host: the containers and all mounts are gone, and only the agent's records are
+    // left.
     (
         r#"on 'systemctl kill --signal=KILL quiltd-agent; pkill -KILL -f "^sh -c trap"; while pgrep -f "^sleep 999"; do sleep 0.1; done
             grep -oE "/var/lib/kubelet/[^ ]*(/mount|globalmount) " /proc/mounts | xargs umount; systemctl restart quiltd-agent' > /dev/null
@@ -163,7 +169,8 @@ const USING: [(&str, &str); 11] = [
     ),
 ];
 
-/// A reset deletes no file of a driver's volume or of a `local` one, although both are mounted below the kubelet's directory.
+/// Checks that `quiltd agent reset` deletes no file of a CSI volume or of a `local` volume, although both are mounted
+/// below the kubelet's directory.
 const RESET: &str = r#"on 'mkdir /var/lib/local; echo kept > /var/lib/local/note'; create <<END
 {apiVersion: v1, kind: PersistentVolume, metadata: {name: local}, spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Mi},
   storageClassName: local, local: {path: /var/lib/local},
@@ -176,10 +183,12 @@ END
     on 'ls /var/lib/kubelet/pods/*/volumes/*/local/note; systemctl stop quiltd-agent; quiltd agent reset --yes' > /dev/null; mounts
     on 'ls /var/lib/kubelet/pods; cat /var/lib/disks/files/note /var/lib/local/note'"#;
 
+/// Runs all checks. In each of `rounds` rounds, the agent or the driver is killed while Pods start and while they end.
 pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
     let disks = hosts.root_of(1)?.join("var/lib/disks");
     std::fs::create_dir(&disks)?;
     std::fs::copy(binary::example("csi_driver")?, disks.join("csi_driver"))?;
+
     run_checks(hosts, PRELUDE, INSTALL, &BEFORE_ATTACHING).await?;
     run_checks(hosts, PRELUDE, ATTACHER, &USING).await?;
     let nothing_left = [(NOTHING_LEFT, "0\nkept")];

@@ -1,4 +1,5 @@
-//! A device plugin, which this test plays at the sockets of host-1. It has three devices, and prefers the last.
+//! Checks the agent's support for device plugins. The test itself serves a plugin at the sockets of host-1. The plugin
+//! has the devices `a`, `b` and `c`, and prefers the last that is available.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -23,7 +24,8 @@ mod api {
     include!(concat!(env!("OUT_DIR"), "/v1beta1.rs"));
 }
 
-/// `run NAME COUNT` creates a Pod whose init container and main container each ask for so many.
+/// Shell functions for all scripts. `run NAME COUNT` creates a Pod whose init container and main container each request
+/// `COUNT` devices.
 const PRELUDE: &str = r#"kubectl() { command kubectl -n devices "$@"; }
     await() { kubectl wait "$1" --for="jsonpath={.status.$2}=$3" --timeout=3m > /dev/null; }
     offers() { await node/host-1 'allocatable.example\.com/card' $1; }
@@ -39,7 +41,7 @@ END
 
 #[derive(Clone)]
 struct Plugin {
-    /// The devices that are not healthy. The stream ends with the sender.
+    /// The IDs of the unhealthy devices. The stream of `ListAndWatch` ends when the sender is dropped.
     broken: watch::Receiver<&'static str>,
     /// The devices of each container that was about to start.
     prepared: Arc<Mutex<Vec<String>>>,
@@ -61,6 +63,7 @@ impl DevicePlugin for Plugin {
     async fn list_and_watch(&self, _: Request<api::Empty>) -> Answer<Self::ListAndWatchStream> {
         let mut broken = self.broken.clone();
         broken.mark_changed();
+
         let lists = stream::unfold(broken, |mut broken| async move {
             broken.changed().await.ok()?;
             let health = |id| if broken.borrow().contains(id) { "Unhealthy" } else { "Healthy" };
@@ -93,6 +96,7 @@ impl DevicePlugin for Plugin {
             devices: ids.into_iter().map(device).collect(),
             ..api::ContainerAllocateResponse::default()
         };
+
         let container_responses = request.into_inner().container_requests.into_iter().map(allocate).collect();
         Ok(Response::new(api::AllocateResponse { container_responses }))
     }
@@ -103,10 +107,11 @@ impl DevicePlugin for Plugin {
     }
 }
 
-async fn register(directory: &Path, [version, endpoint, resource_name]: [&str; 3]) -> Result<()> {
+async fn register(directory: &Path, version: &str, endpoint: &str, resource_name: &str) -> Result<()> {
     let mut client = RegistrationClient::new(
         Endpoint::from_shared(format!("unix://{}/kubelet.sock", directory.display()))?.connect().await?,
     );
+
     let request = api::RegisterRequest {
         version: version.into(),
         endpoint: endpoint.into(),
@@ -115,16 +120,19 @@ async fn register(directory: &Path, [version, endpoint, resource_name]: [&str; 3
     Ok(client.register(request).await.map(drop)?)
 }
 
-/// Binding fails unless the agent has removed the socket of the last start, which is the signal for plugins.
+/// Serves and registers the plugin. Binding its socket fails unless the agent has removed the previous one, which is
+/// how plugins learn of a restart.
 async fn start(directory: &Path, plugin: Plugin, tasks: &mut JoinSet<()>) -> Result<()> {
-    until("the agent's socket", || register(directory, ["v1beta1", "absent.sock", "example.com/card"])).await?;
+    until("the agent's socket", || register(directory, "v1beta1", "absent.sock", "example.com/card")).await?;
+
     let listener = UnixListener::bind(directory.join("card.sock"))?;
     let incoming =
         stream::poll_fn(move |context| listener.poll_accept(context).map(|it| Some(it.map(|(stream, _)| stream))));
     tasks.spawn(
         async move { drop(Server::builder().serve_with_incoming(DevicePluginServer::new(plugin), incoming).await) },
     );
-    register(directory, ["v1beta1", "card.sock", "example.com/card"]).await
+
+    register(directory, "v1beta1", "card.sock", "example.com/card").await
 }
 
 pub(super) async fn check(hosts: &Hosts) -> Result<()> {
@@ -133,13 +141,16 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     let mut tasks = JoinSet::new();
     let plugin = Plugin { broken: receiver, prepared: Arc::default() };
     start(&directory, plugin.clone(), &mut tasks).await?;
+
     for wrong in [
         ["v1", "card.sock", "example.com/card"],
         ["v1beta1", "../card.sock", "example.com/card"],
         ["v1beta1", "card.sock", "cpu"],
     ] {
-        assert!(register(&directory, wrong).await.is_err(), "{wrong:?}");
+        let [version, endpoint, resource_name] = wrong;
+        assert!(register(&directory, version, endpoint, resource_name).await.is_err(), "{wrong:?}");
     }
+
     let first = [("offers 3; run one 1; cards one; kubectl logs one -c init", "c /dev/card-c /driver/hosts\nc")];
     run_checks(hosts, PRELUDE, "kubectl create namespace devices", &first).await?;
     assert_eq!(*plugin.prepared.lock().expect("not poisoned"), ["c", "c"]);
@@ -148,18 +159,20 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     let unhealthy = [(r"offers 2; kubectl get node host-1 -o 'jsonpath={.status.capacity.example\.com/card}'", "3")];
     run_checks(hosts, PRELUDE, "", &unhealthy).await?;
 
-    // A Pod that was placed while the agent was away waits for the plugin, and does not get the device of another.
+    // A Pod that was scheduled while the agent was down waits for the plugin, and does not get another Pod's device.
     let restart = "ssh -n root@10.0.0.1 systemctl kill --signal=KILL quiltd-agent; run two 1; await pod/two 'conditions[0].status' True
         ssh -n root@10.0.0.1 systemctl restart quiltd-agent; offers 0";
     let message = "cannot allocate example.com/card: its device plugin is not running";
     let waits = format!("await pod/two 'initContainerStatuses[0].state.waiting.message' '{message}'");
     run_checks(hosts, PRELUDE, restart, &[(&waits, "")]).await?;
+
     start(&directory, plugin, &mut tasks).await?;
     let after = [
         ("cards two; cards one", "a /dev/card-a /driver/hosts\nc /dev/card-c /driver/hosts"),
         ("kubectl delete pod one > /dev/null; run three 1; cards three", "c /dev/card-c /driver/hosts"),
     ];
     run_checks(hosts, PRELUDE, "", &after).await?;
+
     drop(broken);
     run_checks(hosts, PRELUDE, "offers 0", &[("cards two", "a /dev/card-a /driver/hosts")]).await
 }

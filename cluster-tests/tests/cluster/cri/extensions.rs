@@ -1,15 +1,17 @@
-//! Webhooks, aggregated APIs and `proxy`, all served by nginx in a container behind a Service. Replica 3 has no agent
-//! beside it, and so no route to Pods.
+//! Checks admission webhooks, aggregated APIs and the `proxy` subresource, all served by nginx in a container behind a
+//! Service. The requests go to replica 3, whose host has no agent and therefore no route to Pods.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
 
+/// Shell functions for all scripts. The file `replica` names the replica that kubectl uses.
 const PRELUDE: &str = r#"mkdir -p extensions; cd extensions; [ -e replica ] || echo 3 > replica
     kubectl() { command kubectl --context "replica-$(cat replica)" -n shop "$@"; }
     containers() { kubectl get pods -l app=web -o 'jsonpath={range .items[*]}{.spec.containers[*].name},{end}'; }
     refusal() { kubectl run bad --image forbidden 2>&1 | grep -o 'admission webhook.*' || true; }
     visitors() { kubectl get visitors -o 'jsonpath={.items[0].seen}'; }"#;
 
+/// Starts nginx with a certificate, and registers it as two APIs and two webhooks.
 const START: &str = r#"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout tls.key -out tls.crt \
     -subj /CN=server -addext subjectAltName=DNS:server.kube-system.svc
 sidecar='{"name": "sidecar", "image": "nginx:1.21", "command": ["sleep", "1000"]}'
@@ -60,9 +62,10 @@ END
 kubectl wait --for=condition=Available apiservice/v1.example.com apiservice/v1beta1.external.metrics.k8s.io --timeout=3m"#;
 
 const REFUSAL: &str = r#"admission webhook "validate.example.com" denied the request: not this image"#;
+/// The user, client certificate and header that nginx reports for a request to the aggregated API.
 const VISITOR: &str = "quilt:admin SUCCESS CN=front-proxy-client []";
 
-/// Scripts, with what they print.
+/// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 9] = [
     (
         "kubectl create deployment web --image nginx:1.21 >&2; kubectl rollout status deployment web --timeout=3m >&2

@@ -1,10 +1,10 @@
-//! What goes wrong on a node: an agent that is away, a firewall, a copied host, a new address, and Pods that misbehave.
+//! Checks how a node with real containers copes with faults: a stopped agent, a foreign firewall, a cloned host, a new
+//! address, and Pods that misbehave.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
 
-/// `expect TEXT COMMAND…` waits until the command prints the text. The Pod `client` asks the API and DNS by their addresses,
-/// and notes each result in a file of its host, since `kubectl exec` needs the agent.
+/// Shell functions for all scripts. `expect TEXT COMMAND…` waits until the command prints the text.
 const PRELUDE: &str = r#"on() { ssh -n "root@10.0.0.$1" "${@:2}"; }
     get() { kubectl get "$1" -o "jsonpath={$2}"; }
     expect() {
@@ -17,6 +17,8 @@ const PRELUDE: &str = r#"on() { ssh -n "root@10.0.0.$1" "${@:2}"; }
     network_of() { get "node/$1" ".status.conditions[?(@.type=='NetworkUnavailable')].$2"; }
     events() { kubectl get events -A --field-selector "reason=$1" -o 'jsonpath={.items[*].message}'; }"#;
 
+/// Creates the Pods. The Pod `client` keeps querying the API and DNS, and logs each result to a file of its host, since
+/// `kubectl exec` would need the agent.
 const START: &str = r#"kubectl create -f - <<'END'
 apiVersion: v1
 kind: Pod
@@ -59,10 +61,10 @@ END
     kubectl expose pod web --port 80
     kubectl wait --for=condition=Ready pods --all --timeout=3m"#;
 
-/// Scripts, with what they print.
+/// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 10] = [
-    // A container that cannot reach the shim of its sandbox gets its own from containerd 1, and does not start with 2.
-    // The last check sees whether it has survived.
+    // A container that cannot reach the shim of its sandbox gets a shim of its own from containerd 1, and does not
+    // start with containerd 2. The last check verifies that this container has survived.
     (
         r#"id=$(get pod/shim '.status.containerStatuses[0].containerID') own=0
         if [[ $(get node/host-2 .status.nodeInfo.containerRuntimeVersion) = containerd://1.* ]]; then
@@ -74,12 +76,14 @@ const CHECKS: [(&str, &str); 10] = [
         on 2 'echo nobody > $(dirname $(find /run /var/lib/quilt-agent -name "last_reserved_ip*"))/192.0.2.1'"#,
         "",
     ),
+    // The API and DNS stay reachable for Pods while the agent is paused or stopped.
     (
         "await_results; expect '*10.244.*' on 1 nft list map ip quilt standby_with_1
         on 1 systemctl kill --signal=STOP quiltd-agent; await_results; on 1 systemctl kill --signal=CONT quiltd-agent
         on 1 systemctl stop quiltd-agent; await_results; on 1 systemctl start quiltd-agent; await_results",
         "",
     ),
+    // A host port cannot take over the address of another Pod.
     (
         r#"kubectl run thief --image nginx:1.21 --overrides '{"spec": {"nodeName": "host-1", "containers": [{"name": "main",
             "image": "nginx:1.21", "ports": [{"containerPort": 80, "hostPort": 80, "hostIP": "'$(get pod/web .status.podIP)'"}]}]}}' >&2
@@ -87,6 +91,7 @@ const CHECKS: [(&str, &str); 10] = [
         kubectl exec client -- curl -s $(get pod/web .status.podIP) | sed 's/.* //'"#,
         "web",
     ),
+    // Writes to `/etc/hosts` and similar files count as ephemeral storage.
     (
         r#"kubectl run greedy --image nginx:1.21 --overrides '{"spec": {"containers": [{"name": "main", "image": "nginx:1.21",
             "command": ["sh", "-c", "head -c 1500000 /dev/zero | tee -a /etc/hosts /etc/hostname /etc/resolv.conf > /dev/termination-log; exec sleep 1000"],
@@ -103,6 +108,7 @@ const CHECKS: [(&str, &str); 10] = [
         kubectl patch configmap kube-root-ca.crt -n kube-system -p '{"data": {"ca.crt": "x"}}' >&2
         expect '-----BEGIN*' kubectl get configmap kube-root-ca.crt -n kube-system -o 'jsonpath={.data.ca\.crt}'"#,
         "",
+    // A terminating Pod serves until it is no longer ready.
     ),
     (
         "serving() { kubectl get endpointslices -l kubernetes.io/service-name=web -o \"jsonpath={..conditions['terminating', 'serving']}\"; }
@@ -111,6 +117,7 @@ const CHECKS: [(&str, &str); 10] = [
         kubectl exec web -- touch /tmp/unready; expect 'true false' serving; kubectl exec web -- touch /tmp/end || true",
         "true true",
     ),
+    // A foreign firewall that drops forwarded packets is reported.
     (
         r#"on 1 "nft 'add table ip other; add chain ip other forward { type filter hook forward priority 0; policy drop; }'"
         on 1 systemctl restart quiltd-agent
@@ -119,6 +126,7 @@ const CHECKS: [(&str, &str); 10] = [
         expect '*network-unavailable*' get node/host-1 .spec.taints; on 1 nft delete table ip other"#,
         "",
     ),
+    // A clone of host-2 is refused.
     (
         "on 2 tar -cf - --exclude containerd --exclude 'pods/*' /etc/quilt-agent /etc/systemd/system/quiltd-agent.service \
             /var/lib/quilt-agent 2> /dev/null | ssh root@10.0.0.3 tar -xf - -C /
@@ -127,6 +135,7 @@ const CHECKS: [(&str, &str); 10] = [
         get node/host-2 '.status.addresses[0].address'; on 3 'pgrep -x pause || true'",
         "10.0.0.2",
     ),
+    // A node follows a change of its host's address.
     (
         "on 3 'systemctl stop quiltd-agent; quiltd agent reset --yes' >&2; start-agents 3 < /dev/null >&2
         on 3 'ip address del 10.0.0.3/24 dev eth0; ip address add 10.0.0.13/24 dev eth0'

@@ -1,10 +1,11 @@
-//! What the comparison with a kubelet cannot show: features that its release or its runtime lacks, and those that need
-//! several Pods or the node itself.
+//! Checks the features of Pods that `cargo xtask compare --node` cannot compare with a kubelet: features that the
+//! kubelet's release or runtime lacks, and features that need several Pods or the node itself.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
 
-/// `run NAME SCRIPT CONTAINER [SPEC]` creates a Pod on host-2 with these further fields.
+/// Shell functions for all scripts. `run NAME SCRIPT CONTAINER [SPEC]` creates a Pod on host-2, with further fields for
+/// its container and its spec.
 pub(super) const PRELUDE: &str = r#"kubectl() { command kubectl -n features "$@"; }
     await() { kubectl wait "$1" --for="jsonpath={.status.$2}=$3" --timeout=3m > /dev/null; }
     field() { kubectl get "$1" -o "jsonpath={.status.$2}{'\n'}"; }
@@ -32,6 +33,7 @@ run users : 'volumeMounts: [{name: v, mountPath: /v, readOnly: true, recursiveRe
 run claims : '' 'resourceClaims: [{name: gpu, resourceClaimName: gpu}]' 2> warning
 kubectl patch node host-2 --subresource status --type merge -p '{"status": {"capacity": {"example.com/dongle": "4"}}}'"#;
 
+/// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 11] = [
     // A client replaces all annotations of a Pod that the scheduler has placed.
     (
@@ -57,7 +59,7 @@ const CHECKS: [(&str, &str); 11] = [
         await pod/same-port phase Failed; field pod/same-port reason",
         "NodePorts",
     ),
-    // A limit below what is in use is not set.
+    // A memory limit below the present usage is not applied.
     (
         r#"await pod/full phase Running; until kubectl exec full -- test -e /tmp/full 2> /dev/null; do sleep 0.2; done
         resize full '{"limits": {"memory": "16Mi"}}'; await pod/full 'conditions[?(@.type=="PodResizeInProgress")].reason' Error
@@ -65,7 +67,7 @@ const CHECKS: [(&str, &str); 11] = [
         await pod/full 'containerStatuses[0].resources.limits.memory' 16Mi; field pod/full 'containerStatuses[0].restartCount'"#,
         "64Mi\n0",
     ),
-    // A resize waits for room.
+    // A resize is deferred until the node has room.
     (
         r#"most=$(($(field node/host-2 allocatable.cpu) * 600))m
         run large : "resources: {requests: {cpu: $most}}"; run small : 'resources: {requests: {cpu: 1m}}'
@@ -76,7 +78,7 @@ const CHECKS: [(&str, &str); 11] = [
         field pod/small 'conditions[?(@.type=="PodResizePending")].reason'"#,
         "1m",
     ),
-    // containerd has these from its release 2.
+    // User namespaces and recursive read-only mounts need containerd 2.
     (
         r#"if [ "$(field node/host-2 'runtimeHandlers[0].features.userNamespaces')" = true ]; then
             await pod/users phase Running; read -r inside outside length <<< "$(kubectl exec users -- cat /proc/self/uid_map)"

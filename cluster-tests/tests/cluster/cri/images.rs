@@ -1,4 +1,5 @@
-//! Images: a registry with logins and a private CA, the back-off of pulls, imports, and the demonstration image.
+//! Checks how an agent gets images: from a registry with logins and a private CA, with back-off after failed pulls, by
+//! import, and as the built-in demonstration image.
 
 use anyhow::{Result, ensure};
 use cluster_tests::hosts::Hosts;
@@ -13,12 +14,13 @@ const REGISTRY: &str = r#"mkdir -p /var/lib/private; cd /var/lib/private
     nginx -c "$PWD/nginx.conf" -g "pid $PWD/pid;"
     for n in 1 2; do scp registry.crt root@10.0.0.$n:/etc/; done"#;
 
+/// The agents' settings for the two ports. Only port 5444 has a login here; port 5443 needs a pull secret.
 const CONFIGS: &str = r#"configs:
   "10.0.0.254:5443": {tls: {ca_file: /etc/registry.crt}}
   "10.0.0.254:5444": {tls: {ca_file: /etc/registry.crt}, auth: {username: me, password: right-password}}
 "#;
 
-/// All Pods run on the first host.
+/// Shell functions for all scripts. All Pods run on host-1.
 const PRELUDE: &str = r#"kubectl() { command kubectl -n images "$@"; }
     image() { ssh root@10.0.0.1 quiltd image "$@"; }
     run() { kubectl run "$1" --image "$2" --overrides "{\"spec\": {\"nodeName\": \"host-1\"${3:-}}}" > /dev/null; }
@@ -28,7 +30,7 @@ const PRELUDE: &str = r#"kubectl() { command kubectl -n images "$@"; }
     events() { kubectl get events --field-selector "involvedObject.name=$1" -o 'jsonpath={range .items[*]}{.reason}: {.message}{"\n"}{end}'; }
     event() { until [[ $(events "$1") = *"$2"* ]]; do sleep 0.2; done; }"#;
 
-/// Scripts, with what they print.
+/// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 7] = [
     (
         r#"kubectl create namespace images > /dev/null; login wrong 10.0.0.254:5443 wrong-password
@@ -70,7 +72,7 @@ const CHECKS: [(&str, &str); 7] = [
     ),
 ];
 
-/// Starts the registry. Returns what the agents' file of registries needs for it.
+/// Starts the private registry, and returns its entries for the agents' registries file.
 pub(super) async fn prepare(hosts: &Hosts) -> Result<String> {
     hosts.run(REGISTRY).await.map(|_| CONFIGS.to_owned())
 }

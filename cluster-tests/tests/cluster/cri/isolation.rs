@@ -1,4 +1,4 @@
-//! What a container sees from inside: its limits, its user, its privileges and its namespaces.
+//! Checks what a real container sees from inside: its limits, its user, its privileges and its namespaces.
 
 use anyhow::{Result, ensure};
 use cluster_tests::hosts::Hosts;
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 const KUBECTL: &str = "kubectl --namespace isolation";
 
-/// Each prints one line, `NAME=VALUE`. With cgroup v2 the files have other names.
+/// A script that prints one line `NAME=VALUE` for each property. It tries the file names of both cgroup v1 and v2.
 const PROBES: &str = r#"
     status() { echo "$1=$(sed -n "s/^$1:\s*//p" /proc/self/status)"; }
     status CapBnd; status NoNewPrivs; status Seccomp
@@ -26,8 +26,9 @@ const PROBES: &str = r#"
 fn pod(name: &str, script: &str, mut spec: Value, mut container: Value) -> Value {
     container["name"] = json!("main");
     container["image"] = json!("nginx:1.21");
-    // `$$` is an escape in a command.
+    // Kubernetes turns `$$` in a command into `$`.
     container["command"] = json!(["sh", "-c", script.replace("$$", "$$$$")]);
+
     spec["containers"] = json!([container]);
     spec["restartPolicy"] = json!("Never");
     spec["nodeName"] = json!("host-1");
@@ -44,6 +45,7 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
         "readOnlyRootFilesystem": true, "allowPrivilegeEscalation": false,
         "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]},
     });
+
     let pods = [
         pod("plain", PROBES, json!({}), json!({})),
         pod(
@@ -62,6 +64,7 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
         pod("root", "true", json!({"securityContext": {"runAsNonRoot": true}}), json!({})),
         pod("unsafe", "true", json!({"securityContext": {"sysctls": sysctls("net.ipv4.tcp_mem")}}), json!({})),
     ];
+
     let list = json!({"apiVersion": "v1", "kind": "List", "items": pods});
     hosts.run(&format!("kubectl create namespace isolation; {KUBECTL} create -f - <<'END'\n{list}\nEND")).await?;
 
@@ -81,12 +84,15 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
             ensure!(log.lines().any(|printed| printed == line), "{pod} does not print {line}:\n{log}");
         }
     }
+
     // containerd misses an OOM kill that comes before it watches the cgroup.
     hosts.run(&wait("greedy", "phase", "Running")).await?;
     hosts.run_on(1, "touch /tmp/gate/open").await?;
     hosts.run(&wait("greedy", "containerStatuses[0].state.terminated.reason", "OOMKilled")).await?;
+
     hosts.run(&wait("root", "containerStatuses[0].state.waiting.reason", "CreateContainerConfigError")).await?;
     hosts.run(&wait("unsafe", "reason", "SysctlForbidden")).await?;
+
     hosts.run("kubectl delete namespace isolation --wait=false").await?;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The life of Pods: the order of their containers, hooks, a new image, a lost sandbox, and the ways to fail.
+//! Checks the lifecycle of Pods with real containers: the order of their containers, hooks, a new image, a lost
+//! sandbox, and the ways to fail.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
@@ -8,8 +9,9 @@ const PRELUDE: &str = r#"kubectl() { command kubectl -n life "$@"; }
     await() { kubectl wait "$1" --for="jsonpath={.status.$2}=$3" --timeout=3m > /dev/null; }
     field() { kubectl get "$1" -o "jsonpath={.status.$2}{'\n'}"; }"#;
 
-/// The containers of `order` write what happens to them into a file of their host. `a-memory` waits until it is reported as
-/// running: containerd misses an OOM kill that comes before it watches the cgroup.
+/// Creates the Pods. The containers of `order` log their starts and ends to a file of their host. `a-memory` exceeds
+/// its limit only after it is reported as running, since containerd misses an OOM kill that comes before it watches the
+/// cgroup.
 const START: &str = r#"kubectl create namespace life; kubectl create -f - <<'END'
 apiVersion: v1
 kind: Pod
@@ -59,7 +61,7 @@ spec:
 END
     kubectl create job job --image nginx:1.21 -- true"#;
 
-/// Scripts, with what they print.
+/// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 7] = [
     ("await job/job succeeded 1", ""),
     (

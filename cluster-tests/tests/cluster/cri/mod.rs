@@ -1,4 +1,6 @@
-//! Real containers on `quiltd agent`: replicas on hosts 1 to 3 as the manual starts them, and agents beside the first two.
+//! Tests `quiltd agent` with real containers, on hosts that are simulated in namespaces. Replicas run on hosts 1 to 3,
+//! started as the manual describes, and agents run on hosts 1 and 2. The submodules contain the checks, mostly as shell
+//! scripts.
 #![expect(clippy::print_stdout, reason = "a run shows its progress, and the logs if it fails")]
 
 mod claims;
@@ -24,6 +26,7 @@ use cluster_tests::hosts::Hosts;
 
 const AGENTS: [u8; 2] = [1, 2];
 
+/// Starts three hosts with a replica on each.
 async fn boot() -> Result<Hosts> {
     let hosts = Hosts::start(3).await?;
     hosts.follow_page("docs/start/provisioning.md").await?;
@@ -32,7 +35,12 @@ async fn boot() -> Result<Hosts> {
 
 /// Starts the agents and runs a test. Prints the logs if that fails.
 async fn with_agents(hosts: &Hosts, registries: &str, test: impl Future<Output = Result<()>>) -> Result<()> {
-    let result = async { hosts.start_agents(&AGENTS, registries).await.map(|()| test)?.await }.await;
+    let result = async {
+        hosts.start_agents(&AGENTS, registries).await?;
+        test.await
+    }
+    .await;
+
     if result.is_err() {
         let state = hosts.run("kubectl get pods -A -o wide --request-timeout 5s; kubectl events -A | tail -n 40").await;
         println!("{}\n{}", hosts.logs(25).await, state.unwrap_or_default());
@@ -40,7 +48,8 @@ async fn with_agents(hosts: &Hosts, registries: &str, test: impl Future<Output =
     result
 }
 
-/// Runs `start`, and then each script, which has to print the text beside it. All begin with `prelude`.
+/// Runs the script `start`, and then the script of each check, which has to print the text beside it. `prelude` is put
+/// before every script.
 async fn run_checks(hosts: &Hosts, prelude: &str, start: &str, checks: &[(&str, &str)]) -> Result<()> {
     hosts.run(&format!("{prelude}\n{start}")).await?;
     for &(script, expected) in checks {
@@ -71,12 +80,13 @@ async fn nothing_leaks_through_long_outages() -> Result<()> {
     with_agents(&hosts, "", crashes::check(&hosts, 100)).await
 }
 
-/// These checks share their hosts. Each has a namespace, and only the last one has a fault.
+/// These checks share their hosts. Each has its own Kubernetes namespace, and only the last injects a fault.
 #[tokio::test]
 #[ignore = "needs root, nodes"]
 async fn containers_work_as_on_a_kubelet() -> Result<()> {
     let hosts = boot().await?;
     volumes::prepare(&hosts).await?;
+
     let checks = async {
         volumes::check(&hosts).await.context("volumes")?;
         isolation::check(&hosts).await.context("isolation")?;
@@ -87,11 +97,12 @@ async fn containers_work_as_on_a_kubelet() -> Result<()> {
     with_agents(&hosts, "", checks).await
 }
 
-/// The first two share host-1, and the third has host-2.
+/// The checks of tools and of device plugins share host-1, while the checks of features run on host-2.
 #[tokio::test]
 #[ignore = "needs root, nodes"]
 async fn a_node_has_what_tools_and_plugins_expect() -> Result<()> {
     let hosts = boot().await?;
+
     let first = async {
         tools::check(&hosts).await.context("tools")?;
         devices::check(&hosts).await.context("device plugins")
@@ -103,6 +114,7 @@ async fn a_node_has_what_tools_and_plugins_expect() -> Result<()> {
 async fn check_storage(rounds: usize) -> Result<()> {
     let hosts = boot().await?;
     claims::prepare(&hosts).await?;
+
     let first = async { csi::check(&hosts, rounds).await.context("CSI") };
     let second = async { claims::check(&hosts).await.context("claims") };
     with_agents(&hosts, "", Box::pin(async { tokio::try_join!(first, second).map(drop) })).await

@@ -1,4 +1,5 @@
-//! Traffic between Pods, through Services and under policies. `host-1` forces VXLAN and has an egress limit, `host-2` neither.
+//! Checks the traffic between real Pods, through Services and under network policies. `host-1` forces VXLAN and has an
+//! egress limit; `host-2` has neither.
 
 use anyhow::{Context, Result};
 use cluster_tests::hosts::Hosts;
@@ -22,13 +23,15 @@ const FUNCTIONS: &str = r#"
     client_of() { kubectl logs "$1" -c main | grep -F "GET /$2 " | cut -d ' ' -f 1 | sort -u; }
 "#;
 
-/// The new settings have to hold for Pods that run already.
+/// Restarts an agent with VXLAN and an egress limit. The new settings have to apply to Pods that already run.
 const RESTART: &str = "sed -i 's/--runtime cri/& --force-vxlan --egress-limit-mbit 1000/' \
     /etc/systemd/system/quiltd-agent.service; systemctl restart quiltd-agent";
 
-/// A packet that is too large for a Pod leaves its MTU among the host's routes. That is no conflict with the Pods' range.
+/// Sends a packet that is too large for a Pod, which leaves the learnt MTU among the host's routes. The restarted agent
+/// must not take that route for a conflict with the Pods' address range.
 const LEARN_MTU: &str = "busybox ping -c 2 -i 0.1 -W 1 -s 1470 $two || true; ip route show cache | grep -F $two";
 
+/// Claims, each with the script that checks it. `$one` and `$two` are the addresses of the Pods with these names.
 const STEPS: [(&str, &str); 8] = [
     (
         "Pods reach each other with their own addresses, one way by VXLAN",
@@ -86,10 +89,13 @@ const STEPS: [(&str, &str); 8] = [
     ),
 ];
 
-/// A server also has CoreDNS, which logs each query.
+/// Builds a Pod with nginx. With `dns_image` it is a server, and also runs CoreDNS, which logs each query.
 fn pod(name: &str, node: &str, ports: &Value, dns_image: Option<&str>) -> Value {
     let mut containers = vec![json!({"name": "main", "image": "nginx:1.21", "ports": ports})];
-    containers.extend(dns_image.map(|image| json!({"name": "dns", "image": image})));
+    if let Some(image) = dns_image {
+        containers.push(json!({"name": "dns", "image": image}));
+    }
+
     let labels = json!({"name": name, "role": if dns_image.is_some() { "server" } else { "client" }});
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": labels},
@@ -97,7 +103,7 @@ fn pod(name: &str, node: &str, ports: &Value, dns_image: Option<&str>) -> Value 
     })
 }
 
-/// It has TCP port 80, unless `spec` has others.
+/// Builds a Service. It has TCP port 80, unless `spec` has other ports.
 fn service(name: &str, mut spec: Value) -> Value {
     if spec["ports"].is_null() {
         spec["ports"] = json!([{"port": 80}]);
@@ -108,6 +114,7 @@ fn service(name: &str, mut spec: Value) -> Value {
 pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     let dns_image = hosts.run("coredns -version | sed -n 's,^CoreDNS-,coredns/coredns:,p'").await?;
     let dns_image = Some(dns_image.trim());
+
     let servers = json!({"role": "server"});
     let local = json!({
         "type": "LoadBalancer", "externalTrafficPolicy": "Local", "selector": {"name": "two"},
@@ -126,6 +133,7 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
         pod("two", "host-2", &json!([]), dns_image),
         pod("client", "host-1", &json!([]), None),
     ];
+
     let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
     let create = format!(
         "{FUNCTIONS} kubectl create namespace network >&2; kubectl create -f - >&2 <<'END'\n{list}\nEND
@@ -133,8 +141,10 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
         echo one=$(get pod/one .status.podIP) two=$(get pod/two .status.podIP)"
     );
     let addresses = hosts.run(&create).await?;
+
     hosts.run_on(1, &format!("{addresses}{LEARN_MTU}")).await?;
     hosts.run_on(1, RESTART).await?;
+
     for (claim, script) in STEPS {
         hosts.run(&format!("{FUNCTIONS}{addresses}{script}")).await.context(claim)?;
     }

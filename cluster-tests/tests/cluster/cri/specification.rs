@@ -1,6 +1,6 @@
-//! The first requests of a user, as plain HTTP: a Pod of nginx, a Deployment, a load balancer, a rolling update and a log.
-//! Two clients ask for the page all the time, and no request may fail: a Pod by name, and a host that is no node by the
-//! load balancer's addresses.
+//! Checks a user's first requests, sent with curl: a Pod of nginx, a Deployment, a load balancer, a rolling update and
+//! a log. Meanwhile two clients keep requesting nginx's page, and no request may fail. One client is a Pod, which uses
+//! the Service's name. The other is a host that is not a node, which uses the load balancer's addresses.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
@@ -11,11 +11,11 @@ const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const WELCOME: &str = "Welcome to nginx on ";
 const ROLLOUT: &str = "kubectl rollout status deployment nginx-deployment --timeout=3m";
 
-/// Where each client's lines are: on which host, and in which file.
+/// The host and the log file of each client.
 const CLIENTS: [(u8, &str); 2] = [(2, "/var/log/client/requests.log"), (3, "/var/log/requests.log")];
 
-/// Prints a line for each request to one of the addresses, from the first on that they all have rules for.
-fn client(addresses: &str) -> String {
+/// Returns a client's script. It waits until all addresses answer, and then prints a line for each request to them.
+fn client_script(addresses: &str) -> String {
     format!(
         "for to in {addresses}; do until curl -fs -m 1 $to; do sleep 0.2; done; done
         while :; do for to in {addresses}; do curl -fsS -m 30 $to 2>&1 || true; sleep 0.1; done; done"
@@ -33,7 +33,7 @@ async fn send(hosts: &Hosts, method: &str, path: &str, body: &Value) -> Result<S
 }
 
 pub(super) async fn check(hosts: &Hosts) -> Result<()> {
-    create(hosts).await.context("the first requests")?;
+    create_objects(hosts).await.context("the first requests")?;
     start_clients(hosts).await?;
 
     println!("a rolling update, during which the leader dies");
@@ -41,8 +41,10 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     let leader: u8 = hosts.run("quiltd status -o jsonpath={.leader}").await?.trim().parse()?;
     send(hosts, "PATCH", &format!("{DEPLOYMENTS}/nginx-deployment"), &update).await?;
     hosts.run_on(leader, "systemctl kill --signal=KILL quiltd").await?;
+
     let context = format!("--context replica-{}", leader % 3 + 1);
-    // In the table, a deleted Pod whose containers have ended is no longer Terminating.
+    // The wait reads JSON, because kubectl's table no longer shows a deleted Pod as Terminating once its containers
+    // have ended.
     let version = format!(
         "{ROLLOUT} {context} > /dev/null
         while [[ $(kubectl {context} get pods -o json) = *deletionTimestamp* ]]; do sleep 0.2; done
@@ -52,8 +54,10 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     );
     let version = hosts.run(&version).await?;
     ensure!(version == "1.22\n".repeat(3), "the Deployment runs {version}");
+
     let api = "curl -fsS --retry 5 --retry-all-errors --cacert /var/run/secrets/kubernetes.io/serviceaccount/ca.crt";
     hosts.run(&format!("kubectl {context} exec client -- {api} https://kubernetes.default.svc/readyz")).await?;
+
     hosts.run_on(leader, "systemctl restart quiltd").await?;
     hosts.run("quiltd status --wait --timeout 2m").await?;
     await_answers(hosts).await?;
@@ -63,9 +67,10 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
         hosts.run_on(n, "systemctl kill --signal=KILL quiltd").await?;
     }
     await_answers(hosts).await?;
+
     hosts.run_on(2, "systemctl kill --signal=KILL quiltd-agent; systemctl restart quiltd-agent").await?;
     for answers in await_answers(hosts).await? {
-        // Three Pods of each version, and the single one.
+        // The Deployment has had three Pods of each version, and there is the single Pod `nginx-pod`.
         let pods: std::collections::BTreeSet<&String> = answers.iter().collect();
         ensure!(pods.len() > 4, "a client has reached only {pods:?}");
         println!("all {} requests were answered", answers.len());
@@ -73,7 +78,7 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     Ok(())
 }
 
-async fn create(hosts: &Hosts) -> Result<()> {
+async fn create_objects(hosts: &Hosts) -> Result<()> {
     let labels = json!({"app": "nginx"});
     let mut container = json!({"name": "nginx", "image": "nginx:1.21", "ports": [{"containerPort": 80}]});
     let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "nginx-deployment"},
@@ -87,10 +92,12 @@ async fn create(hosts: &Hosts) -> Result<()> {
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "nginx-service"},
         "spec": {"type": "LoadBalancer", "selector": labels,
             "ports": [{"port": 80, "targetPort": 8080, "protocol": "TCP"}]}});
+
     for (path, body) in [(PODS, pod), (DEPLOYMENTS, deployment), ("/api/v1/namespaces/default/services", service)] {
         send(hosts, "POST", path, &body).await?;
     }
     hosts.run(&format!("kubectl wait --for=condition=Ready pod/nginx-pod --timeout=3m; {ROLLOUT}")).await?;
+
     let log = format!("{PODS}/nginx-pod/log?container=nginx&tailLines=100");
     cluster_tests::wait::until("the log of nginx", || async {
         let log = send(hosts, "GET", &log, &Value::Null).await?;
@@ -101,7 +108,7 @@ async fn create(hosts: &Hosts) -> Result<()> {
 }
 
 async fn start_clients(hosts: &Hosts) -> Result<()> {
-    let script = format!("exec >> /log/requests.log; {}", client("nginx-service"));
+    let script = format!("exec >> /log/requests.log; {}", client_script("nginx-service"));
     let main = json!({"name": "main", "image": "nginx:1.21", "command": ["sh", "-c", script],
         "volumeMounts": [{"name": "log", "mountPath": "/log"}]});
     let log = json!({"name": "log", "hostPath": {"path": "/var/log/client", "type": "DirectoryOrCreate"}});
@@ -113,7 +120,7 @@ async fn start_clients(hosts: &Hosts) -> Result<()> {
         kubectl get service nginx-service -o jsonpath='{.status.loadBalancer.ingress[*].ip}'";
     let addresses = hosts.run(addresses).await?;
     ensure!(addresses == "10.0.0.1 10.0.0.2", "the load balancer has the addresses {addresses:?}");
-    hosts.run_on(3, &format!("({}) >> /var/log/requests.log 2>&1 &", client(&addresses))).await?;
+    hosts.run_on(3, &format!("({}) >> /var/log/requests.log 2>&1 &", client_script(&addresses))).await?;
     await_answers(hosts).await.map(drop)
 }
 
@@ -126,6 +133,7 @@ async fn await_answers(hosts: &Hosts) -> Result<Vec<Vec<String>>> {
             until [ $(wc -l < {file}) -ge $wanted ]; do sleep 0.1; done; head -n $wanted {file}"
         );
         let log = hosts.run_on(n, &script).await?;
+
         let pod = |line: &str| line.strip_prefix(WELCOME).map(str::to_owned);
         let pods = log.lines().map(|line| pod(line).with_context(|| format!("a request from host-{n} failed: {line}")));
         all.push(pods.collect::<Result<_>>()?);

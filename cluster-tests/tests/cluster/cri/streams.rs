@@ -1,18 +1,20 @@
-//! The commands of kubectl that connect to a container.
+//! Checks the commands of kubectl that connect to a real container, such as `logs`, `attach`, `exec`, `cp` and
+//! `port-forward`.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
 
 const PRELUDE: &str = r#"mkdir -p streams; cd streams; kubectl() { command kubectl -n streams "$@"; }"#;
 
-/// The Pod `web` has a server on its loopback address, and answers each line of its input, which outlasts a client.
+/// Creates the Pod `web`. It has a server on its loopback address, and echoes each line of its standard input, which
+/// stays open when a client detaches.
 const START: &str = r#"kubectl create namespace streams
     kubectl run web --image nginx:1.21 --stdin --leave-stdin-open -o name --attach=false -- sh -c 'echo private > /tmp/index.html
         httpd -p 127.0.0.1:81 -h /tmp; echo up; while read -r line; do echo "got $line"; done'
     kubectl wait --for=condition=Ready pod/web --timeout=3m
     head -c 3000000 /dev/urandom > sent"#;
 
-/// Scripts, with what they print.
+/// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 9] = [
     // The input stays open until the answer: containerd never detaches a client whose input ends before its output is set up.
     (

@@ -1,10 +1,12 @@
-//! What needs cgroup v2, the real systemd or containerd 2. `cargo xtask vm` has them.
+//! Checks the features of a node that need cgroup v2, the real systemd or containerd 2. It runs in the virtual machine
+//! of `cargo xtask vm`, which has all three.
 
 use anyhow::Result;
 
 use super::features::PRELUDE;
 use super::{boot, run_checks, with_agents};
 
+/// Restarts the agent of host-2 with a shutdown grace period, and creates the Pods.
 const START: &str = r#"kubectl create namespace features
 ssh -n root@10.0.0.2 "mkdir -p /srv/outer/inner /srv/log; mount -t tmpfs tmpfs /srv/outer/inner
     sed -i 's/--runtime cri/& --shutdown-grace-period 30s --system-reserved cpu=100m/' /etc/systemd/system/quiltd-agent.service"
@@ -22,6 +24,7 @@ run last 'trap "echo signal >> /v/order; exit" QUIT TERM' \
     'volumes: [{name: v, hostPath: {path: /srv/log}}]'
 kubectl wait --for=condition=Ready pods --all --timeout=3m"#;
 
+/// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 6] = [
     (
         r#"field node/host-2 nodeInfo.containerRuntimeVersion | cut -d . -f 1
@@ -47,7 +50,8 @@ const CHECKS: [(&str, &str); 6] = [
         ssh -n root@10.0.0.2 systemctl daemon-reload; kubectl exec last -- cat /sys/fs/cgroup/memory.max"#,
         "83886080",
     ),
-    // systemd would signal the container at once.
+    // At shutdown the `preStop` hook runs before the signal. Left to itself, systemd would signal the container at
+    // once.
     (
         "exec 3< <(ssh -n root@10.0.0.2 'touch /srv/log/order; echo; trap \"\" TERM HUP; exec tail -f -s 0.1 /srv/log/order')
         read -r _ <&3; ssh -n root@10.0.0.2 systemctl poweroff --no-block

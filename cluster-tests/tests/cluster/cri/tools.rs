@@ -1,14 +1,16 @@
-//! What tools expect of a node: a log collector finds the logs, and scrapers the metrics of a kubelet.
+//! Checks that a node has what monitoring tools expect of a kubelet: log files for a log collector, and metrics for
+//! scrapers.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
 
-/// `has PATH PATTERN` waits for a line of the node's response.
+/// Shell functions for all scripts. `has PATH PATTERN` waits until the node's response at `PATH` has a matching line.
 const PRELUDE: &str = r#"kubectl() { command kubectl -n tools "$@"; }
     get() { kubectl get --raw "/api/v1/nodes/host-1/proxy$1"; }
     has() { until grep -Eq "$2" <<< "$(get "$1")"; do sleep 0.5; done; }"#;
 
-/// The collector is Debian's rsyslog with the usual mount and pattern. It takes its program from the host's `/usr`.
+/// Starts a log collector and a Pod to observe. The collector is Debian's rsyslog, taken from the host's `/usr`, with
+/// the usual mount and file pattern.
 const START: &str = r#"kubectl create namespace tools
 kubectl create clusterrole collector --verb get --resource pods,namespaces
 kubectl create clusterrolebinding collector --clusterrole collector --serviceaccount tools:default
@@ -76,6 +78,7 @@ END
 kubectl wait --for=condition=Ready pod/shop --timeout=3m
 kubectl rollout status daemonset/rsyslog --timeout=3m"#;
 
+/// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 6] = [
     (
         "until kubectl exec daemonset/rsyslog -- grep -m 1 'a hat' /tmp/shipped 2> /dev/null; do sleep 0.5; done | cut -d ' ' -f 1-3,5-",
@@ -99,7 +102,7 @@ const CHECKS: [(&str, &str); 6] = [
         has /stats/summary '"pvcRef":\{"name":"data","namespace":"tools"\}'"#,
         "",
     ),
-    // The cgroups answer while the runtime does not.
+    // Metrics come from the cgroups, so they are served even while containerd is paused.
     (
         "ssh -n root@10.0.0.1 pkill -STOP -x containerd; get /metrics/cadvisor > metrics; ssh -n root@10.0.0.1 pkill -CONT -x containerd
         grep -c '^container_cpu_usage_seconds_total{container=\"main\".*pod=\"shop\"' metrics",

@@ -1,4 +1,5 @@
-//! The page about a database and its accidents, with the database under load and with loads of its dump that fail.
+//! Runs the manual's page about backing up a PostgreSQL database, on simulated hosts. Between the page's commands, the
+//! scripts here put the database under load, and make dumps and the loading of dumps fail.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
@@ -7,6 +8,7 @@ use cluster_tests::pages;
 use super::volumes::{DESTROY_HOST, start_with_bucket};
 use super::{add_logs, split_page, total_loss};
 
+/// Shell functions for all scripts. `sql` and `orders` are defined by the page.
 const FUNCTIONS: &str = r#"
 node=$(kubectl -n shop get pod db-0 -o 'jsonpath={.spec.nodeName}')
 on_node() { ssh -n "10.0.0.${node#host-}" "$@"; }
@@ -22,7 +24,8 @@ sql 'create database bank'
 in_pod pgbench -U postgres --initialize --quiet bank
 "#;
 
-/// The transfers go on until the database stops. The backup of its own files is erased, or a restore would prefer it to the dump.
+/// Starts bank transfers, which go on until the database stops. The backup of the database's own files is erased, since
+/// a restore would prefer it to the dump.
 const START_TRANSFERS: &str = r#"
 before=$(count_transfers)
 in_pod pgbench -U postgres --no-vacuum --client 4 --rate 100 --time 600 bank &> pgbench.log &
@@ -34,6 +37,7 @@ quiltd backup volume erase data-db-0 --namespace shop --which all --yes
 count_transfers > transfers
 "#;
 
+/// Moves the database to the other node, by a backup and a restore.
 const MOVE_DATABASE: &str = r#"
 quiltd backup volume take dumps-db-0 --namespace shop
 other=host-$((9 - ${node#host-}))
@@ -42,7 +46,8 @@ kubectl -n shop wait pod/db-0 --for condition=Ready --timeout 3m
 [ "$(kubectl -n shop get pod db-0 -o 'jsonpath={.spec.nodeName}')" = $other ]
 "#;
 
-/// Each transfer adds its amount to an account, a teller, a branch and the history.
+/// Checks that the bank is consistent. Each transfer adds its amount to an account, a teller, a branch and the history,
+/// so the four sums are equal.
 const CHECK_BANK: &str = r#"
 [ "$(newest dumps-db-0 consistency)" = one-moment ]
 [ $(count_transfers) -ge $(< transfers) ]
@@ -53,8 +58,9 @@ sql '\c bank
 in_pod pg_amcheck -U postgres --install-missing --heapallindexed --parent-check bank
 "#;
 
-/// The claim with the data is lost. The first load is killed when it has the table of the orders but not its rows, and the
-/// second fails at the same place. The earlier backup lacks the second order.
+/// Deletes the claim with the data, so that the Pod loads the dump. The first load is killed when it has the table of
+/// the orders but not its rows, and the second fails at the same place. An earlier backup, which lacks the second
+/// order, is then restored.
 const FAIL_LOADS: &str = r#"
 good=$(newest dumps-db-0 id)
 dump=/var/lib/quilt-agent/volumes/$(volume_of dumps-db-0)/all.sql
@@ -79,7 +85,7 @@ quiltd backup volume restore dumps-db-0 --namespace shop --backup $good --yes
 [ "$(orders "insert into orders values ('desk');" | xargs)" = 'lamp desk' ]
 "#;
 
-/// A dump that fails halfway leaves the last one alone.
+/// Checks that a dump that fails halfway leaves the previous dump alone.
 const FAIL_DUMP: &str = r#"
 dump=/var/lib/quilt-agent/volumes/$(volume_of dumps-db-0)/all.sql
 before="$(newest dumps-db-0 id) $(on_node sha256sum $dump)"
@@ -89,12 +95,13 @@ sql 'alter database wiki set session_preload_libraries = missing'
 sql 'alter database wiki reset session_preload_libraries'
 "#;
 
-/// Later steps take further backups.
+/// Records the present revision and the backup that belongs to it, before later steps take further backups.
 const MARK_POINT: &str = r#"
 newest dumps-db-0 id | cut -c -8 > fitting
 kubectl create configmap point -o 'jsonpath={.metadata.resourceVersion}' > point
 "#;
 
+/// Checks that a clone of the recorded revision gets the recorded backup, not the newest.
 const CLONE_EARLIER_STATE: &str = r#"
 [ "$(newest dumps-db-0 id | cut -c -8)" != "$(< fitting)" ]
 for namespace in '' shop; do
@@ -105,7 +112,7 @@ for namespace in '' shop; do
 done
 "#;
 
-/// A new host joins the clone, and its claim has the dump.
+/// Clones the cluster with its data, joins a new host to the clone, and checks that the claim there has the dump.
 const CLONE_WITH_DATA: &str = r#"
 quiltd restore --into copy --with-data --yes | tee cloned
 grep "claim 'shop/dumps-db-0' will begin with backup" cloned

@@ -1,11 +1,12 @@
-//! The rehearsal of a restore, and the restore with nothing but the bucket and the root key. They continue on the hosts of the
-//! page about a database.
+//! Runs the manual's pages about the rehearsal of a restore, and about a restore with nothing but the bucket and the
+//! root key. The test of the page about a database calls this last, on its hosts.
 
 use anyhow::{Result, ensure};
 use cluster_tests::hosts::Hosts;
 use cluster_tests::pages;
 
-/// The files of a host are in its memory. The original is lost before the rehearsal, so only the copy could change the bucket.
+/// Kills all hosts of the original control plane, whose files are in memory. This comes before the rehearsal, so that
+/// only the rehearsal's copy could change the bucket.
 const LOSE_HOSTS: &str = r#"
 quiltd operator keys export root.key
 quiltd backup take
@@ -19,11 +20,11 @@ for n in 6 7; do
 done
 "#;
 
-/// Prints the name, the time and the hash of each file.
+/// Prints the name, the time and the hash of each file in the bucket.
 const LIST_BUCKET: &str =
     "curl -fsS --aws-sigv4 aws:amz:us-east-1:s3 --user EXAMPLEID:example-secret http://127.0.0.1:8333/backups";
 
-/// Asks the copy for everything that writes to a bucket.
+/// Sends the rehearsal's copy every command that would write to the bucket, and then kills its host.
 const USE_COPY: &str = r#"
 export QUILTD_ADDRESS=https://10.0.0.7:6443 KUBECONFIG=$PWD/rehearsal.kubeconfig
 [ "$(orders | xargs)" = 'lamp desk' ]
@@ -35,13 +36,13 @@ done
 ip link delete host-7; kill -KILL "$(< /run/hosts/10.0.0.7)"; rm /run/hosts/10.0.0.7
 "#;
 
-/// Of all that the administrator had, the keys of the bucket and the root key are left.
+/// Deletes all of the administrator's credentials, except the keys of the bucket and the root key.
 const LOSE_CREDENTIALS: &str = r#"
 rm -rf agent cp default.key ./*.kubeconfig .cache .config .kube
 { declare -p store; declare -f sql orders; } > /run/variables
 "#;
 
-/// The restored control plane goes on with the backups, until it is told to only read.
+/// Checks that the restored control plane goes on taking backups, until it is made read-only.
 const USE_SUCCESSOR: &str = r#"
 [ "$(orders | xargs)" = 'lamp desk' ]
 quiltd backup volume take dumps-db-0 --namespace shop

@@ -1,4 +1,5 @@
-//! The pages about backups and restores of volumes, with agents that are killed, damaged buckets and full disks.
+//! Runs the manual's pages about backups and restores of volumes, on simulated hosts. Between the pages' commands, the
+//! scripts here kill agents, damage the bucket and fill disks.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
@@ -6,6 +7,7 @@ use cluster_tests::pages;
 
 use super::{CREATE_BUCKET, add_logs, split_page, start_store_and_replicas};
 
+/// Shell functions for all scripts. `fails TEXT COMMAND…` expects the command to fail and to print the text.
 const FUNCTIONS: &str = r#"
 node=$(kubectl get pod db-0 -o 'jsonpath={.spec.nodeName}')
 volumes=/var/lib/quilt-agent/volumes
@@ -29,7 +31,8 @@ describe_claim() { kubectl get pod/db-0 pvc/data-db-0 -o 'jsonpath={..metadata.u
 fails() { ! "${@:2}" > said 2>&1 && grep "$1" said || { cat said; false; }; }
 "#;
 
-/// At first restic has ended well, but the command after it has not.
+/// Kills the agent during backups: first after restic has finished but before the `after-backup` command has, and then
+/// while restic uploads. It also checks pruning and the tenant's budget.
 const INTERRUPT_BACKUPS: &str = r#"
 after='echo >> /data/after; [ ! -e /data/fail ] && until [ -e /data/go ]; do sleep 0.05; done'
 kubectl annotate pod db-0 volumes.quilt.sh/after-backup="$after"
@@ -71,7 +74,7 @@ quiltd tenant budget reset default
 on_node "cd $data; sha256sum noise; stat -c '%N %u %g %a' . noise link; du -k holes" > described
 "#;
 
-/// The agent is killed while restic writes, and the application does not notice.
+/// Kills the agent while restic restores files, and checks that the application does not notice.
 const INTERRUPT_RESTORE: &str = r#"
 before=$(describe_claim)
 slow_down
@@ -92,7 +95,7 @@ kubectl delete pv "${new##*/}"
 kubectl rollout status statefulset/db
 "#;
 
-/// Neither a full disk nor a damaged backup stops the application.
+/// Checks that neither a full disk nor a damaged backup stops the application.
 const FAIL_RESTORES: &str = r#"
 before=$(describe_claim)
 on_node "mount -t tmpfs -o size=24m tmpfs $volumes/.fill"
@@ -107,7 +110,8 @@ await eval 'quiltd status | grep "at risk"'
 await eval '[ "$(kubectl get pv -o name | wc -l) $(kubectl -n kube-system get job,pvc -o name)" = "1 " ]'
 "#;
 
-/// At first the claim no longer has the data of the damaged backup. No verification has seen the second damage.
+/// Checks that a new backup repairs a damaged repository: first when the claim no longer has the damaged backup's data,
+/// and then after damage that no verification has seen.
 const REPAIR_DAMAGE: &str = r#"
 damaged=$(newest id)
 on_node "head -c 1M /dev/urandom > $data/noise"
@@ -122,7 +126,8 @@ quiltd backup volume verify data-db-0
 await eval 'quiltd status | grep healthy'
 "#;
 
-/// A writer makes a backup of several moments, and a pause that takes too long is ended.
+/// Checks that a backup is marked if files change meanwhile, and that a pause of the application ends at its time
+/// limit.
 const MARK_BACKUPS: &str = r#"
 on_node "cd $data; touch busy; (while [ -e busy ]; do date > clock; sleep 0.05; done) < /dev/null &> /dev/null &"
 take | grep 'not of one moment: files changed'
@@ -137,7 +142,8 @@ kubectl annotate pod db-0 volumes.quilt.sh/before-backup- volumes.quilt.sh/after
 take
 "#;
 
-/// Release 0.4.0 wrote no catalogue, and a copy of the files changes their times.
+/// Checks that backups are still listed without a catalogue, as release 0.4.0 wrote them, and after a copy has changed
+/// the times of their files.
 const FORGET_CATALOGUE: &str = r#"
 list() { quiltd backup volume list data-db-0 -o json | jq -c '[.backups[] | [.id, .volume]]'; }
 before=$(list)
@@ -147,11 +153,12 @@ curl -fsS "$first" > snapshot; curl -fsS -X DELETE "$first"; curl -fsS -T snapsh
 [ "$(newest consistency) $(list)" = "unknown $before" ]
 "#;
 
-/// The files of a host are in its memory.
+/// Kills the host of `$node`. That destroys its files, which are in memory.
 pub(super) const DESTROY_HOST: &str =
     r#"n=${node#host-}; ip link delete "$node"; kill -KILL "$(< /run/hosts/10.0.0.$n)"; rm /run/hosts/10.0.0.$n"#;
 
-/// The backups are older than the root key. The lost node has left a lock, which is younger than restic's limit.
+/// Makes the next restore harder: it rotates the root key after the backups, and leaves a lock of the lost node that is
+/// too young for restic to count as stale.
 const LOSE_NODE: &str = r#"
 quiltd operator keys rotate-root --yes
 restic check --read-data --limit-download 1 > /dev/null & checking=$!
@@ -175,6 +182,7 @@ pub(super) async fn start_with_bucket(hosts: &Hosts) -> Result<()> {
 
 async fn follow(hosts: &Hosts) -> Result<()> {
     let (before, after) = split_page(pages::VOLUME_RESTORES, "delete node")?;
+
     start_with_bucket(hosts).await?;
     hosts.follow_page(pages::VOLUME_BACKUPS).await?;
     for script in [INTERRUPT_BACKUPS, INTERRUPT_RESTORE, FAIL_RESTORES, REPAIR_DAMAGE, MARK_BACKUPS, FORGET_CATALOGUE] {
