@@ -1,4 +1,4 @@
-//! Many nodes whose heartbeats go on while the leader is killed.
+//! Tests that the heartbeats of many simulated nodes survive the loss of the leader.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use serde_json::json;
 const NODES: usize = 300;
 const WORKLOADS: usize = 6;
 const REPLICAS: usize = 100;
-/// Silence after which a node is not ready. Its placements move at once then.
+/// A node is not ready after this time without a heartbeat. Its placements then move at once.
 const SILENCE: Duration = Duration::from_secs(10);
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
@@ -27,11 +27,13 @@ async fn a_killed_leader_makes_no_node_unready() -> Result<()> {
     fleet.register(NODES).await?;
     fleet.beat(HEARTBEAT).await?;
     fleet.poll().await?;
+
     let (leader, follower) = cluster.leader_and_follower().await?;
     let tenant = Tenant::new(cluster.tenants(&[follower])?, &fleet.tenant.id);
     for number in 0..WORKLOADS {
         tenant.run(&format!("w{number}"), REPLICAS).await?;
     }
+
     let before = until("every placement has a ready node", || async {
         let availability = Availability::read(&cluster, follower, &tenant.id).await?;
         let placed = availability.places.values().filter(|node| !node.is_empty()).count();
@@ -45,8 +47,11 @@ async fn a_killed_leader_makes_no_node_unready() -> Result<()> {
     cluster.leader().await?;
     // A node whose heartbeats the new leader did not count would be silent by then.
     tokio::time::sleep(SILENCE + SILENCE / 2).await;
+
     let (nodes, placements) = before.lost(&Availability::read(&cluster, follower, &tenant.id).await?);
-    ensure!((nodes, placements) == (0, 0), "{nodes} nodes were not ready, {placements} placements moved");
+    ensure!(nodes == 0, "{nodes} nodes were not ready, {placements} placements moved");
+    ensure!(placements == 0, "{nodes} nodes were not ready, {placements} placements moved");
+
     cluster.passed();
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The benchmarks themselves, and those of their goals that do not depend on the speed or load of the host.
+//! Tests that the benchmarks run, and checks the benchmark goals that do not depend on the speed or load of the host.
 
 use std::process::Command;
 
@@ -9,33 +9,36 @@ use cluster_tests::binary;
 use cluster_tests::cluster::elements;
 use serde_json::{Value, json};
 
-/// Counts, and the most each may be.
+/// The rows that are counts instead of times, each with its upper limit.
 const COUNTS: [(&str, f64); 3] = [
     ("fsyncs-per-commit/256c/1KiB", 0.05),
     ("bytes-written-per-payload-byte/256c/1KiB", 5.0),
     ("kib-per-idle-watch/10000c/256B", 16.0),
 ];
 
-/// Runs a benchmark without etcd. Returns the table, and what it wrote as JSON.
+/// Runs a benchmark without etcd. Returns the table that it printed, and the results that it wrote as JSON.
 fn run(benchmark: &str, arguments: &[&str]) -> Result<(String, Value)> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("rows.json");
+
     let mut command = Command::new(binary::example("bench")?);
     command.env("QUILTD_BIN", binary::quiltd()?).args([benchmark, "--quick", "--json"]).arg(&file);
     let output = command.arg("--dir").arg(directory.path()).args(arguments).output()?;
+
     let table = String::from_utf8_lossy(&output.stdout).into_owned();
     ensure!(output.status.success(), "{table}{}", String::from_utf8_lossy(&output.stderr));
     let written = serde_json::from_slice(&std::fs::read(&file)?)?;
     Ok((table, written))
 }
 
-/// The value of a row, which has all its parts.
-fn value(written: &Value, name: &str) -> Result<f64> {
+/// Returns quiltd's figure in a row. Fails unless the row has all its fields.
+fn read_figure(written: &Value, name: &str) -> Result<f64> {
     let mut rows = elements(&written["rows"]);
     let row = rows.find(|row| row["row"] == name).with_context(|| format!("no row {name}"))?;
     for part in ["unit", "ours", "peer", "ratio", "ratio_low", "ratio_high"] {
         ensure!(row.get(part).is_some(), "{name} has no {part}");
     }
+
     row["ours"].as_f64().with_context(|| format!("{name} has no figure"))
 }
 
@@ -45,14 +48,16 @@ fn counts_are_within_their_goals() -> Result<()> {
     let counted = syncs::method().is_some();
     let rows = COUNTS.iter().filter(|(row, _)| counted || !row.starts_with("fsyncs"));
     let rows: Vec<_> = rows.chain(&[("put/256c/1KiB", f64::INFINITY)]).collect();
+
     let mut arguments = vec!["--pairs=1", "--requests=2500", "--keys=2000"];
     arguments.extend(rows.iter().flat_map(|(row, _)| ["--row", row]));
     if !counted {
         eprintln!("NOT SHOWN: syncs for each commit, since neither perf nor strace can count them here");
     }
+
     let (table, written) = run("store", &arguments)?;
     for (name, most) in rows {
-        let ours = value(&written, name).with_context(|| table.clone())?;
+        let ours = read_figure(&written, name).with_context(|| table.clone())?;
         ensure!(ours > 0.0 && ours <= *most, "{name} is {ours}, more than {most}: {table}");
     }
     Ok(())
@@ -63,17 +68,20 @@ fn counts_are_within_their_goals() -> Result<()> {
 fn every_row_of_the_api_is_measured() -> Result<()> {
     let short = ["--pairs=1", "--requests=100", "--keys=100", "--objects=300", "--hostile=3", "--large-kinds=2"];
     let (table, written) = run("api", &[&short[..], &["--flood-percent", "1", "--backup-mib", "1"]].concat())?;
+
     for rows in ALL.iter().map(Case::rows) {
         let mut cases = elements(&written["cases"]);
         let case = cases.find(|case| Some(&case["row"]) == rows.first().map(|row| json!(row)).as_ref());
         let case = case.with_context(|| format!("{rows:?} were not measured: {table}"))?;
         ensure!(case["errors_ours"] == 0, "{case}: {table}");
+
         if case["pairs"] == 0 && case["discarded"] != 0 {
             eprintln!("NOT SHOWN: {rows:?}, since the disk changed between their slices");
             continue;
         }
+
         for name in rows {
-            let ours = value(&written, &name).with_context(|| table.clone())?;
+            let ours = read_figure(&written, &name).with_context(|| table.clone())?;
             ensure!(ours >= 0.0, "{name} is {ours}: {table}");
         }
     }
@@ -87,6 +95,7 @@ fn every_row_of_the_comparison_with_upstream_is_measured() -> Result<()> {
     let sizes =
         ["--pairs=1", "--slice-ms=20", "--pods=6", "--watchers=4", "--kubelets=3", "--failover-pods=6", "--clusters=2"];
     let (table, written) = run("upstream", &[&sizes[..], &["--against", &quiltd]].concat())?;
+
     let parts = [
         "list-protobuf/client",
         "list-protobuf/both",
@@ -98,7 +107,7 @@ fn every_row_of_the_comparison_with_upstream_is_measured() -> Result<()> {
     ];
     for name in upstream::names().filter(|name| *name != "cluster-idle").chain(parts) {
         let is_paired = elements(&written["rows"]).any(|row| row["row"] == name && row["peer"].is_number());
-        ensure!(is_paired && value(&written, name)? >= 0.0, "{name} is missing: {table}");
+        ensure!(is_paired && read_figure(&written, name)? >= 0.0, "{name} is missing: {table}");
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Certificates of replicas are renewed by themselves, also after they have expired.
+//! Tests that replicas renew their certificates automatically, even after these have expired, and that the CAs can be
+//! replaced.
 
 use std::fs;
 use std::path::Path;
@@ -20,32 +21,36 @@ fn expire(tls: &Path, certificate: &str, ca: &str, names: &[String]) -> Result<(
     let read = |file: String| fs::read_to_string(tls.join(file));
     let ca_key = KeyPair::from_pem(&read(format!("{ca}.key"))?)?;
     let issuer = Issuer::from_ca_cert_pem(&read(format!("{ca}.crt"))?, ca_key)?;
+
     let mut params = CertificateParams::new(names.to_vec())?;
     params.subject_alt_names.push(SanType::IpAddress([127, 0, 0, 1].into()));
     params.distinguished_name.push(DnType::CommonName, "expired");
     params.not_before = (SystemTime::now() - 366 * DAY).into();
     params.not_after = (SystemTime::now() - DAY).into();
+
     let key = KeyPair::from_pem(&read(format!("{certificate}.key"))?)?;
     Ok(fs::write(tls.join(format!("{certificate}.crt")), params.signed_by(&key, &issuer)?.pem())?)
 }
 
-/// The days left of each certificate that replicas renew, from `quiltd operator certs list`.
+/// Returns the days left of each certificate that replicas renew, from `quiltd operator certs list`.
 async fn days_left(cli: &Cli) -> Result<Vec<u64>> {
     let status: Value = serde_json::from_str(&cli.run("operator certs list -o json").await?)?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
+
     let members = status["members"].as_array().context("members")?.iter();
     let all = members.flat_map(|member| elements(&member["about"]["certificates"]));
     let renewed = all.filter(|certificate| !certificate["renewed_from"].is_null());
     Ok(renewed.filter_map(|one| Some(one["expires_at"].as_u64()?.saturating_sub(now) / DAY.as_secs())).collect())
 }
 
-/// All certificates of a control plane expired while it was stopped. It starts as usual, one replica without the keys of
-/// the CAs in its directory, and all certificates are valid for a year again. `certs rotate` replaces them once more
+/// All certificates of a control plane expire while it is stopped. It still starts, even a replica that lacks the CAs'
+/// keys in its directory, and all certificates are valid for a year again. `certs rotate` then replaces them once more
 /// while clients go on.
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_certificates_are_renewed() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     cluster.admin(1)?.create_config_map("before").await?;
+
     let ids = cluster.ids();
     cluster.kill_all(&ids).await?;
     for id in &ids {
@@ -53,20 +58,23 @@ async fn expired_certificates_are_renewed() -> Result<()> {
         expire(&tls, "serving", "ca", &["localhost".to_owned()])?;
         expire(&tls, "peer", "peer-ca", &[format!("replica-{id}")])?;
     }
-    // A replica that has joined does not have these.
+    // A replica that has joined an existing control plane does not have the CAs' keys.
     for key in ["ca.key", "peer-ca.key"] {
         fs::remove_file(cluster.replica(3)?.data_dir.join("tls").join(key))?;
     }
+
     cluster.recover(&ids).await?;
     for id in &ids {
         cluster.admin(*id)?.get(&format!("{CONFIG_MAPS}/before")).await?.expect(200)?;
     }
+
     let cli = Cli::of(&cluster, 1)?;
     let valid = |days: Vec<u64>| {
         ensure!(days.len() == 6 && days.iter().all(|days| *days >= 364), "days left: {days:?}");
         Ok(())
     };
     until("all certificates are valid for a year", || async { valid(days_left(&cli).await?) }).await?;
+
     let status = cli.run("status").await?;
     let first = status.lines().find(|line| line.starts_with("certificates: the first to expire"));
     ensure!(first.is_some_and(|line| line.ends_with("in 364 days") || line.ends_with("in 365 days")), "{status}");
@@ -82,30 +90,34 @@ async fn expired_certificates_are_renewed() -> Result<()> {
     .await?;
     client.create_config_map("after").await?;
 
-    // All clients here only trust the first CA.
+    // The CAs are replaced, while all clients of this test trust only the first CA.
     cli.run("operator certs rotate --authorities").await?;
     let listed = cli.run("operator certs list").await?;
     ensure!(listed.matches("serving CA 2").count() == 6 && listed.matches("peer CA 2").count() == 6, "{listed}");
     for id in &ids {
         cluster.admin(*id)?.get(&format!("{CONFIG_MAPS}/after")).await?.expect(200)?;
     }
+
     cluster.kill(3).await?;
     cluster.recover(&[3]).await?;
+
     let published = "/api/v1/namespaces/kube-system/configmaps/kube-root-ca.crt";
     let has_three = |map: &Value| text(&map["data"]["ca.crt"]).matches("BEGIN").count() == 3;
     cluster.admin(1)?.wait_until("Pods get the new CA", published, has_three).await?;
+
     cluster.passed();
     Ok(())
 }
 
-/// The CAs are replaced, and the first ones retired. The agent has taken the new ones by itself, so the log of its Pod can
-/// still be read.
+/// The CAs are replaced, and the first CAs are retired. The agent has fetched the new CAs automatically, so the log of
+/// its Pod can still be read.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]
 async fn agents_follow_the_cas() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
     let cli = Cli::of(&cluster, 1)?;
     let kubectl = Kubectl::new(&cluster)?;
+
     let pod = ["run", "p", "--image=none", "--restart=Never", "--command", "--", "/bin/sh", "-c"];
     kubectl.run(&[&pod[..], &["echo hello; sleep 1000"]].concat()).await?;
     let read_log = || async {
@@ -122,6 +134,7 @@ async fn agents_follow_the_cas() -> Result<()> {
         Ok(())
     })
     .await?;
+
     cli.run("operator certs retire --yes").await?;
     // The replica and the files of `quiltd dev` follow within seconds.
     let ca = || fs::read_to_string(&cluster.manifest().ca);
@@ -131,6 +144,7 @@ async fn agents_follow_the_cas() -> Result<()> {
     })
     .await?;
     until("the log, without the first CA", read_log).await?;
+
     cluster.passed();
     Ok(())
 }

@@ -1,5 +1,8 @@
-//! Chaos scenarios with a fixed seed each: real processes under named faults, checked by what their clients saw.
-//! `./scripts/chaos` runs all scenarios, these are one of each kind.
+//! Runs chaos scenarios with fixed seeds, and tests the chaos tool itself. A scenario runs real processes under named
+//! faults, and checks the product's numbered *promises* (such as G3) against what the clients saw. A run is *void* if
+//! it proves nothing, for example because a fault had no effect.
+//!
+//! `./scripts/chaos` runs all scenarios; the default tests here have one scenario for each kind of fault.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -34,7 +37,7 @@ fn setting() -> Result<Setting> {
     })
 }
 
-/// Runs a scenario. The directory of the run is kept as long as the second value.
+/// Runs a scenario. The run's files exist until the returned directory is dropped.
 async fn run_once(scenario: &'static Scenario, setting: &Setting, seed: u64) -> Result<(RunReport, TempDir)> {
     let directory = tempfile::Builder::new().prefix("quiltd-chaos-").tempdir()?;
     let place = directory.path().join("run");
@@ -65,21 +68,27 @@ async fn only_a_void_run_is_repeated() -> Result<()> {
     Ok(())
 }
 
-/// The scenario of a test has the name of the test.
-async fn pass(test: &str) -> Result<()> {
+/// Runs the scenario that has the name of this test, which must pass.
+async fn expect_pass(test: &str) -> Result<()> {
     let name = test.replace('_', "-");
     let scenario = named(&name).with_context(|| format!("no scenario is called {name}"))?;
+
     let mut summaries = String::new();
     let outcome = repeat_if_void(SEED, async |seed| {
         let (report, directory) = run_once(scenario, &setting()?, seed).await?;
         let text = summary(&report, &format!("./scripts/chaos --scenario {name} --seed {seed} --rate 80"));
+
         if report.outcome != Outcome::Pass {
             let _kept = directory.keep();
         }
-        // The gate shows these lines, also if the next run passes.
-        if let Some(notes) = std::env::var_os("QUILTD_TEST_NOTES").filter(|_| report.outcome == Outcome::Void) {
+
+        // `./scripts/test` shows the summary of a void run, even if the next run passes.
+        if report.outcome == Outcome::Void
+            && let Some(notes) = std::env::var_os("QUILTD_TEST_NOTES")
+        {
             fs::OpenOptions::new().append(true).open(notes)?.write_all(text.as_bytes())?;
         }
+
         summaries += &text;
         Ok(report.outcome)
     });
@@ -90,7 +99,7 @@ async fn pass(test: &str) -> Result<()> {
 /// Runs an outage with a planted bug, which must break this promise.
 async fn find(planted: Planted, promise: Promise) -> Result<()> {
     let setting = Setting { planted: Some(planted), ..setting()? };
-    // The bystanders' nodes talk to the first leader, and go on when another replica is cut off.
+    // The observed nodes talk to the first leader, so they keep working when a follower is cut off.
     static SCENARIO: Scenario = Scenario {
         name: "planted",
         shows: "A planted bug is found.",
@@ -104,6 +113,7 @@ async fn find(planted: Planted, promise: Promise) -> Result<()> {
         arguments: &[],
         replicas: None,
     };
+
     let (report, _directory) = run_once(&SCENARIO, &setting, SEED).await?;
     let is_found = report.outcome == Outcome::Fail && report.violations.iter().any(|found| found.promise == promise);
     ensure!(is_found, "{planted:?} was not found: {}", summary(&report, ""));
@@ -120,7 +130,7 @@ async fn an_eviction_fails_the_run() -> Result<()> {
     find(Planted::HeartbeatsLost, Promise::G23).await
 }
 
-/// The scenarios `greedy-tenant` and `greedy-unlimited` with low caps, and without a verdict on speed.
+/// Runs the scenarios `greedy-tenant` and `greedy-unlimited` with low limits, and without a verdict on speed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_greedy_tenant_ends_no_replica() -> Result<()> {
     const fn greedy(budget_mib: Option<u64>) -> Fault {
@@ -138,13 +148,14 @@ async fn a_greedy_tenant_ends_no_replica() -> Result<()> {
         arguments: &["--memory-limit=144MiB"],
         replicas: None,
     };
+
     let (report, _directory) = run_once(&SCENARIO, &setting()?, SEED).await?;
     ensure!(report.outcome == Outcome::Pass, "{}", summary(&report, ""));
     Ok(())
 }
 
-/// A disk acknowledges syncs that it does not do, and the power fails. Acknowledged writes are lost, and the run fails
-/// for that. A run in which clients still wait for all that is lost shows nothing, so the next seed is tried.
+/// A disk acknowledges syncs that it does not do, and the power fails. Acknowledged writes are lost, so the run must
+/// fail. If the lost writes had not been acknowledged yet, the run shows nothing, and the next seed is tried.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_write_fails_the_run() -> Result<()> {
     static SCENARIO: Scenario = LYING_DISK;
@@ -160,8 +171,8 @@ async fn a_lost_write_fails_the_run() -> Result<()> {
     bail!("a loss was not seen: {summaries}")
 }
 
-/// The processes of replica 1 below this directory.
-fn first_replicas(place: &Path) -> Vec<u32> {
+/// Returns the process IDs of the servers whose data directory is that of replica 1 below `place`.
+fn find_first_replicas(place: &Path) -> Vec<u32> {
     let data = place.join("cp/replica-1").display().to_string();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|process| process.file_name().to_str()?.parse::<u32>().ok());
@@ -173,22 +184,24 @@ fn first_replicas(place: &Path) -> Vec<u32> {
     pids.filter(is_one).collect()
 }
 
-/// A replica ends without a fault. The program prints FAIL with the broken promise and the command that repeats the
-/// run, exits with 1, and keeps logs, data directories and the history.
+/// A replica is killed without the scenario's knowledge. The program `chaos` prints FAIL with the broken promise and
+/// the command that repeats the run, exits with 1, and keeps logs, data directories and the history.
 #[test]
 fn a_broken_promise_is_reported_and_kept() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let place = directory.path().join("calm-4");
+
     let mut program = Command::new(env!("CARGO_BIN_EXE_chaos"));
     program.args(["--scenario", "calm", "--seed", "4", "--rate", "80", "--out"]).arg(directory.path());
     program.env("QUILTD_BIN", binary::quiltd()?).env("QUILTD_FAULT_SHIM", binary::shim()?);
     let mut program = program.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+
     let mut output = String::new();
     let mut killed = false;
     for line in BufReader::new(program.stderr.take().context("standard error is piped")?).lines() {
         let line = line?;
         if !killed && line.contains("warming up: no fault") {
-            for pid in first_replicas(&place) {
+            for pid in find_first_replicas(&place) {
                 cluster_tests::process::signal(pid, Signal::KILL)?;
                 killed = true;
             }
@@ -219,6 +232,7 @@ fn a_broken_promise_is_reported_and_kept() -> Result<()> {
         let about = fs::metadata(place.join(kept)).with_context(|| kept.to_owned())?;
         ensure!(about.is_dir() || about.len() > 0, "{kept} is empty");
     }
+
     let report: serde_json::Value = serde_json::from_slice(&fs::read(directory.path().join("report.json"))?)?;
     ensure!(report["outcome"] == "fail" && report["runs"][0]["seed"] == 4, "{}", report["outcome"]);
     Ok(())
@@ -231,9 +245,11 @@ fn a_void_run_is_reported() -> Result<()> {
     let mut program = Command::new(env!("CARGO_BIN_EXE_chaos"));
     program.args(["--scenario", "upgrade-rolling", "--out"]).arg(directory.path());
     program.env("QUILTD_BIN", binary::quiltd()?).env("QUILTD_FAULT_SHIM", binary::shim()?);
+
     let done = program.output()?;
     let output = String::from_utf8_lossy(&done.stderr);
     ensure!(done.status.code() == Some(3), "{}: {output}", done.status);
+
     for expected in
         ["void  upgrade-rolling seed 1", "--previous PATH", "again: ./scripts/chaos --scenario upgrade-rolling"]
     {
@@ -269,12 +285,14 @@ async fn a_fault_without_effect_is_void() -> Result<()> {
         arguments: &[],
         replicas: None,
     };
+
     let why = void(&SCENARIO, &setting()?).await?;
     ensure!(why == [Cause::NoEffect.explain("full disk of a follower: no writes refused")], "{why:?}");
     Ok(())
 }
 
-/// Without the shim, as in a statically linked binary, faults of disks cannot be injected. A run with them is void.
+/// Faults of disks are injected by a preloaded library, the shim. Without it, as in a statically linked binary, a run
+/// with such faults is void.
 #[tokio::test(flavor = "multi_thread")]
 async fn processes_without_the_shim_are_void() -> Result<()> {
     static SCENARIO: Scenario = LYING_DISK;
@@ -283,6 +301,7 @@ async fn processes_without_the_shim_are_void() -> Result<()> {
     let libraries = maps.lines().filter_map(|line| line.split_whitespace().nth(5));
     let other = libraries.into_iter().find(|path| path.contains("libc.so")).context("a C library")?;
     let setting = Setting { shim: Some(PathBuf::from(other)), ..setting()? };
+
     let why = void(&SCENARIO, &setting).await?;
     ensure!(matches!(why[..], [Void { cause: Cause::MissingTool, .. }]), "{why:?}");
     ensure!(why[0].detail.contains("runs without the fault shim: is the binary linked statically?"), "{why:?}");
@@ -297,19 +316,20 @@ async fn processes_without_the_shim_are_void() -> Result<()> {
     Ok(())
 }
 
-/// Makes a test of each scenario. The gate has each kind of fault, and the night has their further variants.
+/// Makes a test of each scenario. `gate` lists the scenarios that run by default, one for each kind of fault. `night`
+/// lists further variants, which only the long form runs.
 macro_rules! scenario_tests {
     (gate: [$($test:ident,)*], night: [$($variant:ident,)*],) => {
         mod scenario {
             $(#[tokio::test(flavor = "multi_thread")]
             async fn $test() -> anyhow::Result<()> {
-                super::pass(stringify!($test)).await
+                super::expect_pass(stringify!($test)).await
             })*
 
             $(#[tokio::test(flavor = "multi_thread")]
             #[ignore = "a further variant: ./scripts/test --long chaos::"]
             async fn $variant() -> anyhow::Result<()> {
-                super::pass(stringify!($variant)).await
+                super::expect_pass(stringify!($variant)).await
             })*
         }
     };

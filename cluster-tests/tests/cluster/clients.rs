@@ -1,8 +1,8 @@
-//! Published clients work with custom and built-in kinds: kopf, Helm's own code, and the official clients for Python
-//! and JavaScript. Each uses a follower. The leader is killed while the operator runs.
+//! Tests that published clients work with custom and built-in kinds: kopf, Helm's own code, and the official clients
+//! for Python and JavaScript. Each uses a follower. The leader is killed while the kopf operator runs.
 //!
-//! Published tools work with the OpenAPI document of the Quilt API: a generator of clients, and Schemathesis, which calls
-//! every route with valid and invalid data.
+//! It also tests published tools with the OpenAPI document of the Quilt API: a generator of clients, and Schemathesis,
+//! which calls every route with valid and invalid data.
 
 use std::time::Duration;
 
@@ -28,6 +28,7 @@ async fn follower(cluster: &Cluster) -> Result<Replica> {
     cluster.replica(cluster.leader_and_follower().await?.1).cloned()
 }
 
+/// Creates the custom kind `Database`, and waits until it is established.
 async fn define(kubectl: &Kubectl) -> Result<()> {
     kubectl.run_with(&["create", "-f", "-"], DEFINITION).await?;
     kubectl.run(&["wait", "--for=condition=Established", "crd/databases.example.com", "--timeout=60s"]).await.map(drop)
@@ -42,9 +43,11 @@ async fn an_operator_in_python() -> Result<()> {
     let replica = follower(&cluster).await?;
     let kubectl = Kubectl::new(&cluster)?.through(&replica);
     define(&kubectl).await?;
+
     let programs = Programs::new(&cluster, &replica)?;
     let operator =
         programs.start("kopf", &["run", "--standalone", "--namespace", "default", "database_operator.py"])?;
+
     kubectl.run_with(&["apply", "-f", "-"], DATABASE).await?;
     let settings = |wanted: &'static str| {
         let kubectl = &kubectl;
@@ -63,12 +66,15 @@ async fn an_operator_in_python() -> Result<()> {
         Ok(())
     })
     .await?;
+
     let leader = cluster.leader().await?;
     cluster.kill(leader).await?;
     kubectl.run(&["scale", "database", "orders", "--replicas=5"]).await?;
     until("the operator's change", settings(r#"{"engine":"postgres","replicas":"5"}"#)).await?;
+
     kubectl.run(&["delete", "database", "orders"]).await?;
     kubectl.run(&["get", "configmap", "orders-deleted"]).await?;
+
     drop(operator);
     cluster.passed();
     Ok(())
@@ -91,9 +97,11 @@ async fn the_python_and_javascript_clients() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let replica = follower(&cluster).await?;
     define(&Kubectl::new(&cluster)?.through(&replica)).await?;
+
     let programs = Programs::new(&cluster, &replica)?;
     programs.run("python", &["python_client.py"]).await?;
     programs.run("node", &["javascript_client.js"]).await?;
+
     cluster.passed();
     Ok(())
 }
@@ -104,25 +112,29 @@ async fn the_python_and_javascript_clients() -> Result<()> {
 async fn a_generated_client_of_the_quilt_api() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let replica = follower(&cluster).await?;
+
     let manifest = cluster.manifest();
     let arguments = ["quilt_client.py", &replica.api, &manifest.ca, &manifest.api_key];
     Programs::new(&cluster, &replica)?.run("python", &arguments).await?;
+
     cluster.passed();
     Ok(())
 }
 
-/// Random calls of each route, after those with boundary values. The environment variable `SCHEMATHESIS_EXAMPLES` sets another
-/// number.
+/// The number of random calls of each route, after the calls with boundary values. The environment variable
+/// `SCHEMATHESIS_EXAMPLES` overrides it.
 const EXAMPLES: &str = "3";
 const CALLS_TIMEOUT: Duration = Duration::from_secs(570);
 
-/// Calls made from the document get no 5xx, and no status, header or field that it lacks.
+/// Calls that are generated from the OpenAPI document get no 5xx, and no status, header or field that the document
+/// lacks.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs clients"]
 async fn answers_match_the_openapi_document() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     let replica = cluster.replica(1)?;
-    // The node sends only one heartbeat.
+
+    // The node sends only one heartbeat, so it needs a long timeout.
     let settings = json!({"name": "called", "pod_cidr": "10.0.0.0/8", "node_timeout_secs": 3600});
     let tenant = Tenant::create(cluster.tenants(&[1])?, &settings).await?;
     let join =
@@ -131,6 +143,7 @@ async fn answers_match_the_openapi_document() -> Result<()> {
     node.beat().await?;
     let workload = tenant.run("w", 1).await?;
     let placement = text(&tenant.get("/placements").await?["placements"][0]["id"]);
+
     // Calls with boundary values ask for 10,000 replicas, whose Pods would keep an unoptimised build busy for a minute.
     let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "few"}, "spec": {"hard": {"pods": "200"}}});
     tenant
@@ -155,8 +168,10 @@ async fn answers_match_the_openapi_document() -> Result<()> {
         ("QUILT_TENANT", &text(&other["tenant_id"])),
         ("QUILT_WORKLOAD", &workload),
     ];
+
     let arguments = ["run", &document, "--max-examples", &examples.to_string_lossy(), "--continue-on-failure"];
     Programs::new(&cluster, replica)?.run_with("schemathesis", &arguments, &variables, CALLS_TIMEOUT).await?;
+
     cluster.passed();
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The server side of the web console: files, origins, tokens, `quiltd ui` and `--ui-listen`. Single sign-on is in `logins`.
+//! Tests the server side of the web console: its files, allowed origins, session tokens, `quiltd ui` and `--ui-listen`.
+//! Single sign-on is tested in `logins.rs`.
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
@@ -24,8 +25,10 @@ async fn start(replicas: u16) -> Result<Cluster> {
 }
 
 async fn send(client: &Client, method: Method, path: &str, headers: &[(&str, &str)]) -> Result<Response> {
-    let request =
-        headers.iter().fold(client.request(method, path), |request, (name, value)| request.header(*name, *value));
+    let mut request = client.request(method, path);
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
     Ok(timeout(LIMIT, request.send()).await??)
 }
 
@@ -37,7 +40,7 @@ fn with(client: &Client, secret: &Value) -> Client {
     client.with(Credential::Bearer(text(secret)))
 }
 
-/// A client with the token of a new login, and the session.
+/// Logs in with a client's key. Returns a client with the new session token, and the session.
 async fn log_in(key: &Client) -> Result<(Client, Value)> {
     until("a token", || async {
         let session = key.post(SESSION, &json!({})).await?.expect(200)?;
@@ -51,6 +54,7 @@ async fn log_in(key: &Client) -> Result<(Client, Value)> {
 async fn replicas_serve_the_files_and_allow_each_other() -> Result<()> {
     let mut cluster = start(3).await?;
     let anybody = cluster.admin(2)?.with(Credential::None);
+
     let origins: Vec<_> =
         cluster.manifest().replicas.iter().map(|one| json!({"id": one.id, "origin": one.api})).collect();
     anybody.wait_until("all origins", INFO, |info| info["replicas"] == json!(origins) && info["replica"] == 2).await?;
@@ -60,6 +64,7 @@ async fn replicas_serve_the_files_and_allow_each_other() -> Result<()> {
     for part in ["script-src 'self';", "require-trusted-types-for", &first, &first.replace("https", "wss")] {
         ensure!(header(&page, "content-security-policy").contains(part), "{part}: {page:?}");
     }
+
     for (path, sent, status, name, value) in [
         ("/ui", ("accept", "*/*"), 200, "content-type", "text/html; charset=utf-8"),
         ("/", ("sec-fetch-mode", "navigate"), 200, "etag", header(&page, "etag")),
@@ -85,7 +90,7 @@ async fn replicas_serve_the_files_and_allow_each_other() -> Result<()> {
         Ok(())
     };
     ensure!(preflight(&anybody, "https://other.test").await.is_err());
-    // Two of them are followers, which have to know each other too.
+    // Two of the replicas are followers, which must also know each other's origins.
     for replica in &cluster.manifest().replicas {
         let by_name = format!("https://localhost:{}", replica.api.rsplit(':').next().context("no port")?);
         for client in cluster.tenants(&cluster.ids())? {
@@ -103,6 +108,7 @@ async fn replicas_serve_the_files_and_allow_each_other() -> Result<()> {
     let origin = [("origin", first.as_str())];
     let response = until("a response", || send(&anybody, Method::GET, INFO, &origin)).await?;
     ensure!(header(&response, "access-control-allow-origin") == first, "{response:?}");
+
     cluster.passed();
     Ok(())
 }
@@ -114,6 +120,7 @@ async fn a_token_stands_for_its_key() -> Result<()> {
     let acme = admin.post("/api/admin/tenants", &json!({"name": "acme"})).await?.expect(201)?;
     let id = text(&acme["tenant_id"]);
     let owner = with(&admin, &acme["api_key"]);
+
     let (operator, session) = log_in(&admin).await?;
     ensure!(session["user"] == "quilt:admin" && session["kind"] == "operator", "{session}");
     ensure!(operator.post(SESSION, &json!({})).await?.expect(200)?["token"].is_null(), "a token renews itself");
@@ -136,10 +143,12 @@ async fn a_token_stands_for_its_key() -> Result<()> {
     let (viewer, session) = log_in(&key).await?;
     ensure!(session["role"] == "view" && session["tenant_id"] == id, "{session}");
     ensure!(session["expires_at"].as_u64() < made["expires_at"].as_u64().map(|end| end + 600), "{session}");
+
     let listed = viewer.get("/api/console/clusters").await?.expect(200)?["clusters"].take();
     ensure!(elements(&listed).count() == 1 && listed[0]["tenant_name"] == "acme", "{listed}");
     let shop = format!("/clusters/{}", text(&listed[0]["id"]));
     let maps = format!("{shop}{CONFIG_MAPS}");
+
     let review = format!("{shop}/apis/authentication.k8s.io/v1/selfsubjectreviews");
     let who = async |client: &Client| client.post(&review, &json!({})).await?.expect(201);
     ensure!(who(&viewer).await?["status"] == who(&key).await?["status"]);
@@ -147,7 +156,7 @@ async fn a_token_stands_for_its_key() -> Result<()> {
     viewer.get(&format!("/clusters/default{CONFIG_MAPS}")).await?.expect(404)?;
     viewer.get(STATUS).await?.expect(401)?;
 
-    // Its reads have a budget of their own.
+    // Reads with a session token have a rate limit of their own, apart from the key's.
     Cli::of(&cluster, 1)?.run("operator limits set --list 2").await?;
     Cli::of(&cluster, 1)?.run("operator limits on").await?;
     key.wait_for(&maps, 429).await?;
@@ -155,7 +164,7 @@ async fn a_token_stands_for_its_key() -> Result<()> {
         viewer.get(&maps).await?.expect(200)?;
     }
 
-    // It ends with its key, or with the token of a tenant.
+    // A session token ends with the key or the tenant's token that it was made from.
     owner.delete(&format!("/api/keys/{}", text(&made["key_id"]))).await?.expect(200)?;
     let tokens = format!("/api/admin/tenants/{id}/tokens");
     let (of_token, _) = log_in(&with(&admin, &admin.post(&tokens, &json!({})).await?.expect(201)?["token"])).await?;
@@ -166,7 +175,7 @@ async fn a_token_stands_for_its_key() -> Result<()> {
         ended.post(SESSION, &json!({})).await?.expect(401)?;
     }
 
-    // The 65th login of a key ends its first, and none of another key.
+    // The 65th login with a key ends the first session of that key, and no session of another key.
     let (second, _) = log_in(&admin).await?;
     for _ in 2..65 {
         log_in(&admin).await?;
@@ -174,12 +183,14 @@ async fn a_token_stands_for_its_key() -> Result<()> {
     for (client, status) in [(&operator, 401), (&second, 200), (&support, 200)] {
         client.get(SESSION).await?.expect(status)?;
     }
+
     admin.post(SESSION, &json!({"key": "x"})).await?.expect(400)?;
+
     cluster.passed();
     Ok(())
 }
 
-/// On every route of the OpenAPI document for tenants.
+/// Calls every route that the OpenAPI document has for tenants.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_who_views_gets_no_secret_of_a_tenant() -> Result<()> {
     const VALUE: &str = "c3dvcmRmaXNo";
@@ -187,14 +198,17 @@ async fn an_operator_who_views_gets_no_secret_of_a_tenant() -> Result<()> {
     let admin = cluster.admin(1)?;
     let viewer =
         admin.with(Credential::Bearer(Cli::of(&cluster, 1)?.run("operator keys create support --role view").await?));
+
     let ask = async |client: &Client, method: Method, path: &str, body: Value| {
         client.send(client.request(method, path).header("x-quilt-tenant", "default").json(&body)).await
     };
+
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db"}, "data": {"word": VALUE}});
     let manifest = json!({"cluster_id": "default", "manifest": secret.to_string()});
     let applied = ask(&admin, Method::POST, "/api/k8s/apply", manifest).await?.body;
     let listed =
         cluster.tenant(1)?.get("/api/k8s/resources?cluster_id=default&include_secrets=true").await?.expect(200)?;
+
     let document = admin.get("/openapi/quilt.json").await?.expect(200)?;
     let mut shown_to_admin = 0;
     for (template, operations) in document["paths"].as_object().context("no paths")? {
@@ -217,12 +231,14 @@ async fn an_operator_who_views_gets_no_secret_of_a_tenant() -> Result<()> {
             }
         }
     }
+
     ensure!(shown_to_admin >= 2, "the requests do not ask for the Secret");
+
     cluster.passed();
     Ok(())
 }
 
-/// The process, a client of it, and the login with its code.
+/// Starts `quiltd ui`. Returns its process, a client of it, and the body of a login with its one-time code.
 async fn start_ui(cluster: &Cluster, cli: &Cli) -> Result<(Child, Client, Value)> {
     let mut ui = cli.start("ui --no-open --listen 127.0.0.1:0")?;
     let line = BufReader::new(ui.stdout.as_mut().context("no output")?).lines().next_line().await?.context("no URL")?;
@@ -230,7 +246,8 @@ async fn start_ui(cluster: &Cluster, cli: &Cli) -> Result<(Child, Client, Value)
     Ok((ui, Client::new(origin, cluster.ca_pem(), Credential::None)?, json!({"code": code})))
 }
 
-/// A watch as a browser opens it, after its first bytes, and the replica that serves it.
+/// Opens a watch over WebSocket as a browser does, and reads its first byte. Returns it with the ID of the replica that
+/// serves it.
 async fn open_watch(page: &Client, token: &Value) -> Result<(Upgraded, u16)> {
     let protocols = format!("base64url.bearer.authorization.k8s.io.{}, json", URL_SAFE_NO_PAD.encode(text(token)));
     let headers = [
@@ -241,8 +258,10 @@ async fn open_watch(page: &Client, token: &Value) -> Result<(Upgraded, u16)> {
         ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ=="),
         ("sec-websocket-protocol", &protocols),
     ];
+
     let response = send(page, Method::GET, "/api/v1/namespaces?watch=true", &headers).await?;
     ensure!(response.status() == 101, "{response:?}");
+
     let replica = header(&response, "x-quilt-replica").parse()?;
     let mut socket = response.upgrade().await?;
     timeout(LIMIT, socket.read_u8()).await??;
@@ -254,23 +273,26 @@ async fn quiltd_ui_outlives_replicas() -> Result<()> {
     let mut cluster = start(3).await?;
     let cli = Cli::of(&cluster, 1)?.with_all_replicas(&cluster);
     let (_ui, page, code) = start_ui(&cluster, &cli).await?;
+
     page.get("/ui/").await?.expect(200)?;
     ensure!(page.get(INFO).await?.expect(200)?["replicas"] == json!([]));
     for foreign in [("host", "other.test"), ("origin", "http://other.test")] {
         ensure!(send(&page, Method::GET, INFO, &[foreign]).await?.status() == 403, "{foreign:?}");
     }
+
     page.post(SESSION, &json!({"code": "mistyped"})).await?.expect(401)?;
     let session = page.post(SESSION, &code).await?.expect(200)?;
     ensure!(session["user"] == "quilt:admin" && session["token"].is_null() != session["key"].is_null(), "{session}");
     page.post(SESSION, &code).await?.expect(401)?;
     page.get(STATUS).await?.expect(401)?;
 
-    // A replica that hangs closes no connection by itself.
+    // A hanging replica closes no connection, so `quiltd ui` has to end the watch.
     let (user, session) = log_in(&with(&page, &json!(cluster.manifest().admin_token))).await?;
     let (mut watch, hanging) = until("a watch", || open_watch(&page, &session["token"])).await?;
     cluster.pause(hanging)?;
     let _closed = timeout(LIMIT, watch.read_to_end(&mut Vec::new())).await.context("the watch stays")?;
     user.wait_for(CONFIG_MAPS, 200).await?;
+
     let (mut watch, next) = until("another watch", || open_watch(&page, &session["token"])).await?;
     user.delete(SESSION).await?.expect(200)?;
     let _closed = timeout(LIMIT, watch.read_to_end(&mut Vec::new())).await.context("the watch outlives the logout")?;
@@ -282,6 +304,7 @@ async fn quiltd_ui_outlives_replicas() -> Result<()> {
     let session = page.post(SESSION, &code).await?.expect(200)?;
     ensure!(session["token"].is_null(), "{session}");
     with(&page, &session["key"]).wait_until("the status", STATUS, |status| status["leader"].is_null()).await?;
+
     cluster.passed();
     Ok(())
 }
@@ -296,6 +319,7 @@ async fn the_port_for_browsers_has_its_own_certificate() -> Result<()> {
         std::fs::write(&key, made.signing_key.serialize_pem())?;
         anyhow::Ok(made.cert.pem())
     };
+
     let listen = free_address(1)?;
     let flags = ["--ui-listen", &listen, "--ui-cert", &chain, "--ui-key", &key];
     let mut replica = Standalone::start(directory.path().join("data"), &flags)?;
@@ -305,10 +329,12 @@ async fn the_port_for_browsers_has_its_own_certificate() -> Result<()> {
     let trusted = renew()?;
     let replica = replica.restart(&flags)?;
     replica.wait_ready().await?;
+
     let browser = Client::new(&origin, &trusted, Credential::None)?;
     browser.wait_until("its origin", INFO, |info| info["replicas"] == json!([{"id": 1, "origin": origin}])).await?;
     let admin_key = std::fs::read_to_string(replica.data_dir.join("admin.key"))?;
     log_in(&with(&browser, &json!(admin_key.trim()))).await?.0.get(CONFIG_MAPS).await?.expect(200)?;
+
     Client::new(&origin, &renew()?, Credential::None)?.wait_for("/ui/", 200).await?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Commands in containers, as users run them with kubectl, through a replica that is not the leader.
+//! Tests `kubectl exec`, `cp` and `attach` through a replica that is not the leader.
 
 use anyhow::{Result, ensure};
 use cluster_tests::cluster::{Cluster, Shape};
@@ -11,6 +11,7 @@ async fn kubectl_runs_commands_and_copies_files() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 1 }).await?;
     let (_, follower) = cluster.leader_and_follower().await?;
     let kubectl = Kubectl::new(&cluster)?.through(cluster.replica(follower)?);
+
     let container = json!({"name": "main", "image": "none", "command": ["sleep", "1000"],
         "env": [{"name": "GREETING", "value": "good day"}]});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"},
@@ -21,6 +22,7 @@ async fn kubectl_runs_commands_and_copies_files() -> Result<()> {
     let script = "echo \"$GREETING\"; echo bad >&2; exit 3";
     let printed = kubectl.prints(&["exec", "web", "--", "sh", "-c", script], "").await?;
     ensure!(printed == "good day\nbad\ncommand terminated with exit code 3\nexit status: 3\n", "{printed}");
+
     let input = "line\n".repeat(100_000);
     let counted = kubectl.run_with(&["exec", "-i", "web", "--", "wc", "-l"], &input).await?;
     ensure!(counted.trim() == "100000", "{counted}");
@@ -39,6 +41,7 @@ async fn kubectl_runs_commands_and_copies_files() -> Result<()> {
     kubectl.run(&["wait", "--for=condition=Ready", "pod/reader", "--timeout=60s"]).await?;
     let printed = kubectl.run_with(&["attach", "--stdin", "reader"], "typed\n").await?;
     ensure!(printed == "typed\n", "{printed}");
+
     cluster.passed();
     Ok(())
 }

@@ -1,11 +1,16 @@
-//! What kubectl prints about the work of controllers: the same events, conditions and reasons as elsewhere.
+//! Tests what kubectl prints about the work of controllers: the same events, conditions and reasons as with upstream
+//! Kubernetes.
+//!
+//! Each test replays a transcript. A line with `$` is a command, and the lines after it are its expected output, in
+//! which `...` matches any text. `until` repeats a command until its output matches, and `< NAME` passes one of the
+//! manifests below.
 
 use anyhow::Result;
 use cluster_tests::cluster::{Cluster, Shape};
 use cluster_tests::kubectl::Kubectl;
 use cluster_tests::transcript;
 
-/// Uses more memory than it requests.
+/// A Deployment that uses more memory than it requests.
 const WEB: &str = r"
 apiVersion: apps/v1
 kind: Deployment
@@ -67,7 +72,7 @@ spec:
       containers: [{name: main, image: none, command: ['false']}]
 ";
 
-/// Protects Secrets by their kind and their data, neither of which a controller reads.
+/// A policy that protects Secrets by their kind and their data, neither of which the garbage collector itself reads.
 const POLICY: &str = r#"
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -262,6 +267,7 @@ async fn replay(transcript: &str) -> Result<()> {
         ("policy", POLICY),
         ("orphans", ORPHANS),
     ];
+
     transcript::replay(&cluster, &Kubectl::new(&cluster)?, transcript, &inputs).await?;
     cluster.passed();
     Ok(())

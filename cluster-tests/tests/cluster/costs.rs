@@ -1,5 +1,6 @@
-//! What a request costs is bounded by what it sends and stores. Each case refers to something large many times, and the
-//! replica and the agent may grow only by a multiple of its bytes.
+//! Tests that the memory that a request costs is bounded by the bytes that it sends and stores. Each case tries an
+//! amplification, mostly by referring to one large value many times. The replica and the agent may grow only by a
+//! multiple of the case's bytes.
 
 use std::fs;
 
@@ -18,11 +19,11 @@ use serde_json::{Value, json};
 const SEED: u64 = 1;
 /// A process may grow by this many times the bytes that a case sends, which include all that it stores.
 const MULTIPLE: usize = 32;
-/// And by this much, which is about twice what a body with the most values takes.
+/// The growth that is allowed on top of that. It is about twice what a body with the most values takes.
 const ALLOWANCE: usize = 160 << 20;
-/// Beyond this much more memory than at their start, processes cannot allocate.
+/// Each process can allocate at most this much more memory than at its start.
 const CAP: usize = 3 << 30;
-/// The size of what is referred to.
+/// The size in bytes of the large value that the cases refer to.
 const LARGE: usize = 700_000;
 const POLLS_AT_ONCE: usize = 8;
 
@@ -38,7 +39,7 @@ struct Request {
     path: String,
     header: (&'static str, &'static str),
     body: String,
-    /// A part of `status CODE BODY`. A GET is repeated until it is there.
+    /// Text that the answer must contain, in the form `status CODE BODY`. A GET is repeated until it does.
     expected: &'static str,
 }
 
@@ -46,7 +47,7 @@ enum Step {
     Send(Request),
     /// The node `plain` reads this path many times at once.
     Poll(String),
-    /// A dry run of the undo of the command that made the first update of the thing `a`, with a part of the answer.
+    /// A dry run of undoing the first update of the custom object `a`. The answer must contain this text.
     Undo(&'static str),
 }
 
@@ -73,7 +74,7 @@ fn wait_for(path: &str, expected: &'static str) -> Step {
     send(Method::GET, path, JSON, &"", expected)
 }
 
-/// `make` gets a name for each item.
+/// Builds an array of `count` items. `make` is given a unique name for each.
 fn many(count: usize, make: impl Fn(String) -> Value) -> Value {
     (0..count).map(|at| make(format!("n{at}"))).collect()
 }
@@ -86,20 +87,20 @@ fn large_config_map(name: &str) -> Step {
     create(CONFIG_MAPS, name, &json!({"data": {"k": large()}}))
 }
 
-/// With further fields of its container and of its spec.
+/// Builds a Pod, with further fields for its container and for its spec.
 fn pod(container: &Value, spec: &Value) -> Value {
     let container = with_fields(json!({"name": "main", "image": "none", "command": ["true"]}), container);
     json!({"spec": with_fields(json!({"containers": [container], "restartPolicy": "Never"}), spec)})
 }
 
-/// A Pod that has the key of a [`large_config_map`] in `count` files.
+/// Builds a Pod that has the key of a [`large_config_map`] in `count` files.
 fn pod_with_files(config_map: &str, count: usize, spec: &Value) -> Value {
     let items = many(count, |path| json!({"key": "k", "path": path}));
     let volumes = json!({"volumes": [{"name": "v", "configMap": {"name": config_map, "items": items}}]});
     pod(&json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]}), &with_fields(volumes, spec))
 }
 
-/// Creates the kind of [`THINGS`]. `version` and `spec` have further fields.
+/// Returns the steps that define the custom kind of [`THINGS`]. `version` and `spec` have further fields.
 fn define(versions: usize, version: &Value, spec: &Value) -> [Step; 2] {
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let own = |at| json!({"name": format!("v{at}"), "served": true, "storage": at == 0, "schema": schema});
@@ -115,7 +116,8 @@ fn thing(spec: &Value) -> Value {
     json!({"apiVersion": "example.com/v0", "kind": "Thing", "metadata": {"name": "a"}, "spec": spec})
 }
 
-/// Creates the thing `a`, and changes all of its members below a long key in each further version.
+/// Returns the steps that create the custom object `a`, and change all its members below a long key in each further
+/// version.
 fn rewrite_members(key_bytes: usize, members: usize, versions: usize) -> impl Iterator<Item = Step> {
     let write = move |version| {
         let fields: Value = (0..members).map(|at| (format!("{at:x}"), version)).collect();
@@ -133,7 +135,7 @@ fn manifest(text: &str, expected: &'static str) -> Step {
     send(Method::POST, "/api/k8s/validate", JSON, &json!({"manifest": text}), expected)
 }
 
-/// A list whose items take the most memory for their bytes.
+/// Builds a body of about `bytes` with a list whose items take the most memory for their size.
 fn small_values(bytes: usize) -> String {
     format!(r#"{{"dry_run":true,"objects":[{}0]}}"#, r#"{"":0},"#.repeat(bytes / 7))
 }
@@ -142,10 +144,10 @@ fn config_map_rules() -> Value {
     json!([{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}])
 }
 
-/// A name, and the steps for a number of references.
+/// A name, and a function that returns the steps for a given number of references.
 type Case = (&'static str, fn(usize) -> Vec<Step>);
 
-/// They run in the cluster of the real agent.
+/// The cases that run in the cluster of the real agent.
 const AGENT_CASES: &[Case] = &[
     ("one key in many files", |count| {
         let create_pod = create(PODS, "files", &pod_with_files("files", count, &json!({})));
@@ -174,7 +176,7 @@ const AGENT_CASES: &[Case] = &[
     }),
 ];
 
-/// Each has a cluster of its own.
+/// The cases that need only the replica. Each runs in a cluster of its own.
 const REPLICA_CASES: &[Case] = &[
     ("placements and objects of a node", |count| {
         let node = json!({"nodeName": "plain"});
@@ -359,19 +361,21 @@ const REPLICA_CASES: &[Case] = &[
     }),
 ];
 
-/// The replica and the agent, and the cases that have made one of them grow too much or have failed.
-struct Meter {
+/// Measures the peak memory of the replica and the agent, and collects the cases that have failed or made a process
+/// grow too much.
+struct MemoryMeter {
     processes: [(&'static str, u32); 2],
     failures: Vec<String>,
 }
 
-fn read_bytes(pid: u32, field: &str) -> Result<usize> {
+/// Reads a size from `/proc/PID/status`, in bytes.
+fn read_status_bytes(pid: u32, field: &str) -> Result<usize> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB")).context("it has ended")?;
     Ok(kib.trim().parse::<usize>()? << 10)
 }
 
-impl Meter {
+impl MemoryMeter {
     fn new(cluster: &Cluster) -> Result<Self> {
         let processes = [("replica", cluster.process(1)?.pid()?), ("agent", cluster.manifest().agents[0].pid)];
         for (_, pid) in processes {
@@ -386,17 +390,24 @@ impl Meter {
         for (_, pid) in self.processes {
             // This resets the peak to the present size.
             fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
-            before.push(read_bytes(pid, "VmHWM:")?);
+            before.push(read_status_bytes(pid, "VmHWM:")?);
         }
-        self.failures.extend(work.await.err().map(|error| format!("{name}: {error:#}")));
+
+        if let Err(error) = work.await {
+            self.failures.push(format!("{name}: {error:#}"));
+        }
+
         let allowed = MULTIPLE * sent + ALLOWANCE;
         for ((process, pid), before) in self.processes.into_iter().zip(before) {
-            let peak =
-                read_bytes(pid, "VmHWM:").with_context(|| format!("{name}: the {process}, {:#?}", self.failures));
+            let peak = read_status_bytes(pid, "VmHWM:")
+                .with_context(|| format!("{name}: the {process}, {:#?}", self.failures));
             let growth = peak?.saturating_sub(before);
+
             let line = format!("{name}: the {process} grew by {} of {} MiB", growth >> 20, allowed >> 20);
             println!("{line}");
-            self.failures.extend((growth > allowed).then_some(line));
+            if growth > allowed {
+                self.failures.push(line);
+            }
         }
         Ok(())
     }
@@ -410,7 +421,7 @@ async fn ask(client: &Client, path: &str, request: &Request) -> Result<()> {
     Ok(())
 }
 
-/// No answer is read before all have begun.
+/// Sends several reads at once. No body is read before all answers have begun, so the replica has to hold them all.
 async fn poll(node: &Node<'_>, path: &str) -> Result<()> {
     let begin =
         async |_| Ok::<_, anyhow::Error>(node.next().separate()?.request(Method::GET, &node.path(path)).send().await?);
@@ -448,12 +459,13 @@ async fn run(tenant: &Tenant, node: Option<&Node<'_>>, steps: &[Step]) -> Result
     Ok(())
 }
 
-/// Sends each route of the Quilt API that takes a body the one with the most values.
-async fn send_small_values(cluster: &Cluster, meter: &mut Meter) -> Result<()> {
+/// Sends the body with the most values to each route of the Quilt API that takes a body.
+async fn send_small_values(cluster: &Cluster, meter: &mut MemoryMeter) -> Result<()> {
     let tenant = Tenant::create(cluster.tenants(&[1])?, &json!({})).await?;
     let node = tenant.register("plain").await?;
     let token = tenant.create_join_token(&json!({})).await?;
     let document = tenant.next().get("/openapi/quilt.json").await?.expect(200)?;
+
     for (template, operations) in document["paths"].as_object().context("paths")? {
         let path = template.replace("{cluster}", &tenant.id).replace("{node}", &node.id).replace("{tenant}", "default");
         let path = path.replace("{id}", "2").replace(['{', '}'], "");
@@ -465,6 +477,7 @@ async fn send_small_values(cluster: &Cluster, meter: &mut Meter) -> Result<()> {
                 Some(scheme) if scheme == "nodeToken" => node.next(),
                 _ => tenant.next().clone(),
             };
+
             let method = method.to_uppercase().parse()?;
             let body = small_values(4_000_000);
             let expected = match operation["tags"][0].as_str() {
@@ -474,6 +487,7 @@ async fn send_small_values(cluster: &Cluster, meter: &mut Meter) -> Result<()> {
                 Some("replicas" | "certificates" | "backups") => "status 413",
                 _ => "status 400",
             };
+
             let request = Request { method, path: path.clone(), header: ("content-type", JSON), body, expected };
             meter.measure(template, request.body.len(), ask(&client, &path, &request)).await?;
         }
@@ -484,13 +498,16 @@ async fn send_small_values(cluster: &Cluster, meter: &mut Meter) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_process_grows_by_more_than_a_multiple_of_what_is_sent() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
-    let mut meter = Meter::new(&cluster)?;
+    let mut meter = MemoryMeter::new(&cluster)?;
     let mut rng = Rng::new(SEED);
+
     let mut cases: Vec<_> =
         AGENT_CASES.iter().map(|case| (case, true)).chain(REPLICA_CASES.iter().map(|case| (case, false))).collect();
+
     while !cases.is_empty() {
         let ((name, make), has_agent) = cases.swap_remove(rng.index(cases.len()));
         let steps = make(800 + rng.index(200));
+
         let clients = cluster.tenants(&[1])?;
         let tenant = if has_agent {
             Tenant::new(clients, "default")
@@ -498,11 +515,14 @@ async fn no_process_grows_by_more_than_a_multiple_of_what_is_sent() -> Result<()
             Tenant::create(clients, &json!({"name": format!("c{}", cases.len())})).await?
         };
         let node = if has_agent { None } else { Some(tenant.register("plain").await?) };
+
         let sent = steps.iter().map(|step| if let Step::Send(request) = step { request.body.len() } else { 0 }).sum();
         meter.measure(name, sent, run(&tenant, node.as_ref(), &steps)).await?;
     }
+
     send_small_values(&cluster, &mut meter).await?;
     ensure!(meter.failures.is_empty(), "{:#?}", meter.failures);
+
     cluster.passed();
     Ok(())
 }

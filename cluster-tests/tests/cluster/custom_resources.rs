@@ -1,5 +1,8 @@
-//! A change of a definition takes effect on every replica at once, and kubectl works with custom kinds as with built-in
-//! ones.
+//! Tests custom resources: a change of a CustomResourceDefinition takes effect on every replica at once, and kubectl
+//! works with custom kinds as with built-in kinds.
+//!
+//! The tests of kubectl replay transcripts. A line with `$` is a command, and the lines after it are its expected
+//! output, in which `...` matches any text. `< NAME` passes one of the manifests below.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::client::Client;
@@ -38,11 +41,13 @@ async fn definitions_take_effect_everywhere_at_once() -> Result<()> {
             let leader = cluster.leader().await?;
             cluster.kill(leader).await?;
         }
+
         let ids = cluster.running();
         let client = |n: usize| cluster.admin(ids[n % ids.len()]);
         let here = client(round)?;
         let there = client(round + 1)?;
         let elsewhere = client(round + 2)?;
+
         let plural = format!("things{round}");
         let objects = format!("/apis/example.com/v1/namespaces/default/{plural}");
         there.get(&objects).await?.expect(404)?;
@@ -64,11 +69,12 @@ async fn definitions_take_effect_everywhere_at_once() -> Result<()> {
         there.get(&objects).await?.expect(404)?;
         elsewhere.post(&objects, &object).await?.expect(404)?;
     }
+
     cluster.passed();
     Ok(())
 }
 
-/// Two versions, each with its own columns.
+/// A definition with two versions, each with its own columns.
 const GARDENS: &str = r"
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -125,7 +131,7 @@ metadata: {name: herbs}
 spec: {beds: 2, soil: {}, plants: [thyme]}
 ";
 
-/// The same garden with another number of beds.
+/// The garden of [`HERBS`] with another number of beds.
 const MORE_HERBS: &str = r"
 apiVersion: example.com/v1
 kind: Garden
@@ -342,6 +348,7 @@ async fn replay(transcript: &str) -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let kubectl = Kubectl::new(&cluster)?.with_editor("sed -i s/thyme/mint/");
     let inputs = [("gardens", GARDENS), ("herbs", HERBS), ("more-herbs", MORE_HERBS)];
+
     transcript::replay(&cluster, &kubectl, transcript, &inputs).await?;
     cluster.passed();
     Ok(())

@@ -1,5 +1,6 @@
-//! Corrupted and full disks of real replicas. Clients of the other replicas notice nothing, the damage is reported, and
-//! an operator has to do nothing but free space.
+//! Tests real replicas with corrupted files and full disks. Clients of the other replicas notice nothing, the damage is
+//! reported, and an operator has to do nothing but free space. A replica has two RocksDB databases: `log` for the Raft
+//! log, and `state` for the applied objects.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use cluster_tests::client::CONFIG_MAPS;
 use cluster_tests::cluster::{Cluster, Shape, items};
 use serde_json::{Value, json};
 
-/// All non-empty files below a directory with this ending. There must be one.
+/// Returns all non-empty files below a directory with this extension. Fails if there is none.
 fn files(directory: &Path, ending: &str) -> Result<Vec<PathBuf>> {
     let mut found = cluster_tests::files::walk(directory)?;
     found.retain(|path| path.extension().is_some_and(|it| it == ending));
@@ -20,20 +21,24 @@ fn files(directory: &Path, ending: &str) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// How many objects of a list this test has created.
-fn ours(list: &Value) -> usize {
+/// Counts the objects of a list that this test has created.
+fn count_ours(list: &Value) -> usize {
     items(list).filter(|map| map["metadata"]["name"].as_str().is_some_and(|name| name.starts_with("ours-"))).count()
 }
 
-/// Corrupts some bytes of a file: in each part that is read as a whole, or only in the first.
+/// Corrupts 16 bytes in each 8 KiB of a file, or only in the first 8 KiB.
 fn damage(file: &Path, parts: Parts) -> Result<()> {
     let open = std::fs::OpenOptions::new().read(true).write(true).open(file)?;
     let length = open.metadata()?.len();
+
     for at in (64..length.saturating_sub(16)).step_by(8 << 10) {
         let mut bytes = [0; 16];
         open.read_exact_at(&mut bytes, at)?;
-        bytes.iter_mut().for_each(|byte| *byte ^= 0x11);
+        for byte in &mut bytes {
+            *byte ^= 0x11;
+        }
         open.write_all_at(&bytes, at)?;
+
         if parts == Parts::First {
             break;
         }
@@ -47,7 +52,7 @@ enum Parts {
     First,
 }
 
-async fn write(cluster: &Cluster, through: u16, names: std::ops::Range<u32>) -> Result<()> {
+async fn write_config_maps(cluster: &Cluster, through: u16, names: std::ops::Range<u32>) -> Result<()> {
     for n in names {
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("ours-{n}")}, "data": {"n": format!("{n}")}});
         cluster.tenant(through)?.post(CONFIG_MAPS, &map).await?.expect(201)?;
@@ -55,7 +60,7 @@ async fn write(cluster: &Cluster, through: u16, names: std::ops::Range<u32>) -> 
     Ok(())
 }
 
-/// A backup flushes the state.
+/// Flushes a replica's state into tables, by downloading a backup.
 async fn flush(cluster: &Cluster, id: u16) -> Result<()> {
     let backup = cluster.admin(id)?.request(reqwest::Method::GET, "/api/admin/snapshot").send().await?;
     ensure!(backup.status().is_success(), "no backup: {}", backup.status());
@@ -63,36 +68,45 @@ async fn flush(cluster: &Cluster, id: u16) -> Result<()> {
     Ok(())
 }
 
-/// The tables of a stopped follower's state are corrupted, and its own snapshot with them, since it shares them. The
-/// next start reports it, sets the state aside, gets a new one from a peer and serves the same as the others. The same
-/// happens once more after tables were deleted.
+/// The tables of a stopped follower's state are corrupted, and with them its own snapshot, which shares these files. At
+/// its next start the follower reports the damage, sets the state aside, gets a new state from a peer and serves the
+/// same data as the other replicas. This happens once more after its tables are deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_state_is_replaced() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
-    let (leader, hit) = cluster.leader_and_follower().await?;
-    let reader = cluster.tenant(hit)?;
-    write(&cluster, leader, 0..40).await?;
-    let data = cluster.replica(hit)?.data_dir.clone();
-    flush(&cluster, hit).await?;
-    cluster.kill(hit).await?;
-    files(&data.join("state"), "sst")?.iter().try_for_each(|table| damage(table, Parts::All))?;
-    cluster.recover(&[hit]).await?;
+    let (leader, victim) = cluster.leader_and_follower().await?;
+    let reader = cluster.tenant(victim)?;
+    write_config_maps(&cluster, leader, 0..40).await?;
+    let data = cluster.replica(victim)?.data_dir.clone();
+    flush(&cluster, victim).await?;
+
+    cluster.kill(victim).await?;
+    for table in files(&data.join("state"), "sst")? {
+        damage(&table, Parts::All)?;
+    }
+
+    cluster.recover(&[victim]).await?;
     cluster.wait_converged(CONFIG_MAPS).await?;
+
     let list = reader.get(CONFIG_MAPS).await?.expect(200)?;
-    ensure!(ours(&list) == 40, "{list}");
-    let log = cluster.log(hit)?;
+    ensure!(count_ours(&list) == 40, "{list}");
+    let log = cluster.log(victim)?;
     ensure!(log.contains("the state is damaged or missing") && log.contains(".sst"), "it was not reported: {log}");
     ensure!(log.contains("restored the state from a peer"), "{log}");
     ensure!(data.join("damaged").is_dir(), "nothing was set aside");
 
-    cluster.kill(hit).await?;
-    files(&data.join("state"), "sst")?.iter().try_for_each(std::fs::remove_file)?;
+    cluster.kill(victim).await?;
+    for table in files(&data.join("state"), "sst")? {
+        std::fs::remove_file(table)?;
+    }
     cluster.tenant(leader)?.delete(&format!("{CONFIG_MAPS}/ours-7")).await?.expect(200)?;
-    cluster.recover(&[hit]).await?;
+
+    cluster.recover(&[victim]).await?;
     cluster.wait_converged(CONFIG_MAPS).await?;
     let list = reader.get(CONFIG_MAPS).await?.expect(200)?;
-    ensure!(ours(&list) == 39, "{list}");
-    wait_for_no_alarm(&cluster, hit).await?;
+    ensure!(count_ours(&list) == 39, "{list}");
+    wait_for_no_alarm(&cluster, victim).await?;
+
     cluster.passed();
     Ok(())
 }
@@ -102,35 +116,42 @@ async fn a_corrupt_state_is_replaced() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_log_is_repaired() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
-    let (leader, hit) = cluster.leader_and_follower().await?;
-    write(&cluster, leader, 0..30).await?;
-    let data = cluster.replica(hit)?.data_dir.clone();
+    let (leader, victim) = cluster.leader_and_follower().await?;
+    write_config_maps(&cluster, leader, 0..30).await?;
+    let data = cluster.replica(victim)?.data_dir.clone();
+
     for (ending, more) in [("log", 30..40), ("sst", 40..50)] {
-        cluster.kill(hit).await?;
+        cluster.kill(victim).await?;
         if ending == "sst" {
             // A start writes the write-ahead log into a table.
-            cluster.recover(&[hit]).await?;
-            flush(&cluster, hit).await?;
-            cluster.kill(hit).await?;
+            cluster.recover(&[victim]).await?;
+            flush(&cluster, victim).await?;
+            cluster.kill(victim).await?;
         }
-        files(&data.join("log"), ending)?.iter().try_for_each(|file| damage(file, Parts::All))?;
+        for file in files(&data.join("log"), ending)? {
+            damage(&file, Parts::All)?;
+        }
+
         let through = cluster.leader().await?;
-        write(&cluster, through, more.clone()).await?;
-        cluster.recover(&[hit]).await?;
+        write_config_maps(&cluster, through, more.clone()).await?;
+        cluster.recover(&[victim]).await?;
+
         cluster.wait_converged(CONFIG_MAPS).await?;
-        let list = cluster.tenant(hit)?.get(CONFIG_MAPS).await?.expect(200)?;
-        ensure!(ours(&list) == more.end as usize, "{ending}: {list}");
-        ensure!(cluster.log(hit)?.contains("the log is damaged"), "{ending}: it was not named");
+        let list = cluster.tenant(victim)?.get(CONFIG_MAPS).await?.expect(200)?;
+        ensure!(count_ours(&list) == more.end as usize, "{ending}: {list}");
+        ensure!(cluster.log(victim)?.contains("the log is damaged"), "{ending}: it was not named");
         ensure!(data.join("damaged-log").is_dir(), "{ending}: nothing was set aside");
         std::fs::remove_dir_all(data.join("damaged-log"))?;
     }
+
     // Without the leader, the majority needs this replica.
     let leader = cluster.leader().await?;
     cluster.kill(leader).await?;
     cluster.leader().await?;
-    write(&cluster, hit, 50..55).await?;
+    write_config_maps(&cluster, victim, 50..55).await?;
     cluster.recover(&[leader]).await?;
     cluster.wait_converged(CONFIG_MAPS).await?;
+
     cluster.passed();
     Ok(())
 }
@@ -141,8 +162,9 @@ async fn a_corrupt_log_is_repaired() -> Result<()> {
 async fn damage_in_different_places_of_all_replicas() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let leader = cluster.leader().await?;
-    write(&cluster, leader, 0..30).await?;
+    write_config_maps(&cluster, leader, 0..30).await?;
     cluster.wait_converged(CONFIG_MAPS).await?;
+
     let ids = cluster.ids();
     for id in &ids {
         // A start writes the write-ahead log into a table.
@@ -150,9 +172,11 @@ async fn damage_in_different_places_of_all_replicas() -> Result<()> {
         cluster.recover(&[*id]).await?;
         flush(&cluster, *id).await?;
     }
+
     let leader = cluster.leader().await?;
-    write(&cluster, leader, 30..40).await?;
+    write_config_maps(&cluster, leader, 30..40).await?;
     cluster.wait_converged(CONFIG_MAPS).await?;
+
     cluster.kill_all(&ids).await?;
     let [first, second, third] = ids[..] else { anyhow::bail!("there are three") };
     for table in files(&cluster.replica(first)?.data_dir.join("state"), "sst")? {
@@ -165,23 +189,26 @@ async fn damage_in_different_places_of_all_replicas() -> Result<()> {
     let mut tables = files(&log, "sst")?;
     tables.sort_by_key(|table| table.metadata().map_or(0, |about| about.len()));
     damage(tables.last().context("it has tables")?, Parts::First)?;
-    // The periodic scan would find this after ten minutes.
+    // The periodic scan would write this marker after ten minutes.
     std::fs::write(log.join("DAMAGED"), "a table, says the scan")?;
+
     cluster.recover(&ids).await?;
     cluster.wait_converged(CONFIG_MAPS).await?;
+
     for id in &ids {
         let list = cluster.tenant(*id)?.get(CONFIG_MAPS).await?.expect(200)?;
-        ensure!(ours(&list) == 40, "replica {id}: {list}");
+        ensure!(count_ours(&list) == 40, "replica {id}: {list}");
     }
     ensure!(cluster.log(first)?.contains("restored the state from a peer"), "it did not get the state of a peer");
     for id in [second, third] {
         ensure!(cluster.log(id)?.contains("the log is damaged"), "replica {id} has not named it");
     }
+
     cluster.passed();
     Ok(())
 }
 
-/// The replica must end by itself with an error.
+/// Waits until a replica exits by itself, which must be with an error.
 async fn expect_failure(cluster: &mut Cluster, id: u16) -> Result<()> {
     let ended = cluster.process_mut(id)?.wait_for_exit(Duration::from_secs(60)).await?;
     ensure!(!ended.status.success(), "it ended as if all were well");
@@ -193,43 +220,48 @@ async fn expect_failure(cluster: &mut Cluster, id: u16) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_recovers_from_a_full_disk() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
-    let (leader, hit) = cluster.leader_and_follower().await?;
-    write(&cluster, leader, 0..20).await?;
-    cluster.kill(hit).await?;
-    let data = cluster.replica(hit)?.data_dir.clone();
-    cluster.attach_shim(hit, &binary::shim()?)?;
-    cluster.recover(&[hit]).await?;
+    let (leader, victim) = cluster.leader_and_follower().await?;
+    write_config_maps(&cluster, leader, 0..20).await?;
 
-    cluster.loaded_shim(hit)?.leave_space(4_000)?;
-    write(&cluster, leader, 20..40).await?;
-    expect_failure(&mut cluster, hit).await?;
+    cluster.kill(victim).await?;
+    let data = cluster.replica(victim)?.data_dir.clone();
+    cluster.attach_shim(victim, &binary::shim()?)?;
+    cluster.recover(&[victim]).await?;
+
+    cluster.loaded_shim(victim)?.leave_space(4_000)?;
+    write_config_maps(&cluster, leader, 20..40).await?;
+    expect_failure(&mut cluster, victim).await?;
+
     // Some space, but too little for a start.
     for bytes in [0, 100, 5_000] {
-        cluster.shim(hit)?.leave_space(bytes)?;
-        cluster.restart(hit)?;
-        write(&cluster, leader, 40..41).await?;
+        cluster.shim(victim)?.leave_space(bytes)?;
+        cluster.restart(victim)?;
+        write_config_maps(&cluster, leader, 40..41).await?;
         cluster.tenant(leader)?.delete(&format!("{CONFIG_MAPS}/ours-40")).await?.expect(200)?;
-        expect_failure(&mut cluster, hit).await.with_context(|| format!("with room for {bytes} bytes"))?;
+        expect_failure(&mut cluster, victim).await.with_context(|| format!("with room for {bytes} bytes"))?;
     }
-    cluster.shim(hit)?.heal()?;
-    let log = cluster.log(hit)?;
+
+    cluster.shim(victim)?.heal()?;
+    let log = cluster.log(victim)?;
     ensure!(log.contains("No space left on device"), "it does not report why: {log}");
     ensure!(!log.contains("is damaged"), "a full disk was taken for a damaged one: {log}");
 
-    cluster.recover(&[hit]).await?;
-    write(&cluster, hit, 41..45).await?;
-    let here = cluster.tenant(hit)?.get(CONFIG_MAPS).await?.expect(200)?;
-    ensure!(ours(&here) == 44, "{here}");
+    cluster.recover(&[victim]).await?;
+    write_config_maps(&cluster, victim, 41..45).await?;
+    let here = cluster.tenant(victim)?.get(CONFIG_MAPS).await?.expect(200)?;
+    ensure!(count_ours(&here) == 44, "{here}");
     cluster.wait_converged(CONFIG_MAPS).await?;
     for id in cluster.ids() {
         wait_for_no_alarm(&cluster, id).await?;
     }
     ensure!(!data.join("damaged").exists() && !data.join("damaged-log").exists(), "something was set aside");
+
     cluster.passed();
     Ok(())
 }
 
-/// A replica that was away is an alarm until all others have heard of it.
+/// Waits until a replica reports no alarm. A replica that was down stays an alarm until all other replicas have heard
+/// from it.
 async fn wait_for_no_alarm(cluster: &Cluster, id: u16) -> Result<()> {
     cluster.wait_for_status(id, "there is no alarm", |status| status["alarms"] == json!([])).await.map(drop)
 }

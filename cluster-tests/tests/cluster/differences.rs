@@ -1,4 +1,5 @@
-//! quiltd behaves like the API, the kubelet and the controllers of Kubernetes, as `cargo xtask compare --record` has recorded them.
+//! Tests that quiltd behaves like the API, the kubelet and the controllers of upstream Kubernetes, by replaying what
+//! `cargo xtask compare --record` has recorded of them.
 
 use std::path::{Path, PathBuf};
 
@@ -27,7 +28,7 @@ async fn pods_behave_as_recorded_on_a_kubelet() -> Result<()> {
 }
 
 fn prepare_replay(options: Options) -> Result<controllers::Comparison> {
-    // Only a run that differs waits for so long.
+    // Only a run that differs from the recording waits for the whole timeout.
     let options = Options { timeout: 60, ..options };
     Ok(controllers::Comparison {
         root: root(),
@@ -74,6 +75,7 @@ fn the_page_has_every_difference() -> Result<()> {
             "controllers" => (&controllers.0, ""),
             _ => (&node.0, " fields that get a warning |"),
         };
+
         let format = |Row { difference, reason, fields, .. }: &Row| {
             let fields = fields.iter().map(|field| format!("`{field}`")).collect::<Vec<_>>().join(", ");
             format!(
@@ -81,6 +83,7 @@ fn the_page_has_every_difference() -> Result<()> {
                 if more.is_empty() { String::new() } else { format!(" {fields} |") }
             )
         };
+
         let line = if more.is_empty() { "" } else { " --- |" };
         format!("| difference | reason |{more}\n| --- | --- |{line}\n{}", rows.iter().map(format).collect::<String>())
     });

@@ -1,4 +1,5 @@
-//! Every command of the README and of the pages below `docs/` runs on a real control plane, as a reader would run it.
+//! Tests that every command of the README and of the pages below `docs/` works on a real control plane, run as a reader
+//! would run it. It also checks that no page with commands lacks a test.
 
 pub(crate) mod containers;
 
@@ -34,7 +35,7 @@ async fn the_readme_walk_works() -> Result<()> {
     Ok(())
 }
 
-/// The page to which the README leads.
+/// The first tutorial, to which the README leads.
 const WALK: &str = "docs/start/one-machine.md";
 
 /// The first tutorial works from its first command to its last, and uses the commands that `quiltd dev` prints.
@@ -43,12 +44,14 @@ const WALK: &str = "docs/start/one-machine.md";
 async fn the_first_walk_is_what_dev_prints() -> Result<()> {
     let page = pages::load(WALK)?;
     let read = reader::follow(&page).await?;
+
     let typed: Vec<String> = page.blocks.iter().map(|block| read.substitute(&block.text)).collect();
     let typed: Vec<&str> = typed.iter().flat_map(|text| text.lines()).map(str::trim).collect();
     let output = read.terminal_output().first().context("the page starts a cluster")?;
     let missing: Vec<&str> =
         output.lines().filter_map(|line| line.strip_prefix("  ")).filter(|command| !typed.contains(command)).collect();
     ensure!(missing.is_empty(), "{WALK} lacks commands that dev prints:\n{}", missing.join("\n"));
+
     let answers = read.answers()?;
     let last = answers.last().context("the page has commands")?;
     ensure!(last.lines().any(|line| line == "30"), "writes were lost with the killed leader: {last}");
@@ -88,7 +91,8 @@ async fn follow(names: &[&str]) -> Result<()> {
     reader::follow(&joined).await.map(drop)
 }
 
-/// Makes a test for each list of pages. The first page of a list works on its own, and the others continue from it.
+/// Makes a test for each list of pages. The first page of a list works on its own, and each further page continues from
+/// the previous one.
 macro_rules! page_tests {
     ($(#[$needs:meta] $test:ident: [$($page:expr),+],)*) => {
         const TESTED: &[&str] = &[README_WALK, WALK, KUBELETS, containers::README, containers::NODES, $($($page),+),*];
@@ -204,6 +208,7 @@ fn check_tested(pages: &[Page]) -> Result<()> {
         .copied()
         .map(pages::load)
         .collect::<Result<_>>()?;
+
     for page in pages {
         for block in &page.blocks {
             let is_tested = parts.iter().any(|part| part.name == page.name && part.blocks.contains(block));
@@ -222,12 +227,12 @@ fn every_page_with_commands_has_a_test() -> Result<()> {
 #[test]
 fn every_page_for_a_loss_has_a_test() -> Result<()> {
     let text = pages::read_text("docs/operate/lost.md")?;
-    let rows = Vec::from_iter(text.lines().filter(|line| line.starts_with('|')).skip(2));
+    let rows: Vec<_> = text.lines().filter(|line| line.starts_with('|')).skip(2).collect();
     ensure!(!rows.is_empty(), "the page has no table");
 
     let mut sections = Vec::new();
     for row in rows {
-        let links = Vec::from_iter(row.split("](").skip(1).filter_map(|rest| rest.split(')').next()));
+        let links: Vec<_> = row.split("](").skip(1).filter_map(|rest| rest.split(')').next()).collect();
         ensure!(!links.is_empty(), "this row has no link: {row}");
         for link in links {
             sections.push(pages::load_section(&format!("docs/operate/{link}"))?);
@@ -243,7 +248,7 @@ async fn one_page() -> Result<()> {
     follow(&[&page.to_string_lossy()]).await
 }
 
-/// A page fails if a block prints something else than the page shows.
+/// A page fails if a block prints something other than what the page shows.
 #[tokio::test]
 #[ignore = "needs kubectl"]
 async fn output_is_compared() -> Result<()> {
@@ -251,15 +256,17 @@ async fn output_is_compared() -> Result<()> {
         let text = format!("```sh\n{command} || echo \"exit code $?\"\n```\n\n```output\nexit code 4\n```\n");
         pages::read("docs/page.md", &text).0
     };
+
     reader::follow(&page("(exit 4)")).await?;
     let message = failure_of(&page("true")).await?;
     ensure!(message.starts_with("docs/page.md:2: the page shows:\nexit code 4"), "{message}");
     Ok(())
 }
 
-/// Follows a page that must fail, and returns why it did.
+/// Follows a page that must fail, and returns the error's text.
 async fn failure_of(page: &Page) -> Result<String> {
     let error = reader::follow(page).await.err().with_context(|| format!("{page:?} passed"))?;
+
     let message = format!("{error:#}");
     if let Some((_, kept)) = message.rsplit_once("its directory is kept: ") {
         std::fs::remove_dir_all(kept.trim())?;
@@ -267,7 +274,7 @@ async fn failure_of(page: &Page) -> Result<String> {
     Ok(message)
 }
 
-/// Messages that operators look up in a page, by a part that is the same each time.
+/// For each page, the constant parts of the messages that operators look up there.
 const QUOTED: &[(&str, &[&str])] = &[
     ("docs/operate/recovery.md", &["connection refused", "did not respond in time", "DISK_RESERVE"]),
     ("docs/operate/chaos.md", &["NOT RUN"]),
@@ -296,11 +303,12 @@ const QUOTED: &[(&str, &[&str])] = &[
     ("docs/reference/quilt-api.md", &["choose another name or delete the old cluster"]),
 ];
 
-/// Pages quote messages as the code has them.
+/// Pages quote messages exactly as they are in the code.
 #[test]
 fn quoted_messages_exist() -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut directories = vec![root.join("src"), root.join("raft"), root.join("cluster-tests/src")];
+
     let mut code = String::new();
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory)? {
@@ -312,6 +320,7 @@ fn quoted_messages_exist() -> Result<()> {
             }
         }
     }
+
     for (page, messages) in QUOTED {
         let text = std::fs::read_to_string(root.join(page))?;
         for message in *messages {
@@ -330,6 +339,7 @@ async fn a_failing_command_is_reported() -> Result<()> {
     let text = "# Page\n\n```sh\nexport WORD=kept\ncd ..\n```\n\nthen\n\n```sh\necho \"$WORD\"\npwd | grep -v clone\n(exit 7)\necho not reached\n```\n";
     let (page, complaints) = pages::read("docs/page.md", text);
     ensure!(complaints.is_empty(), "{complaints:?}");
+
     let message = failure_of(&page).await?;
     for word in ["docs/page.md:11", "line 13", "exit code 7", "kept\n"] {
         ensure!(message.contains(word), "{word} is missing: {message}");

@@ -1,4 +1,6 @@
-//! The start of controller-runtime's envtest, flag by flag, and what the suites of operators rely on afterwards.
+//! Tests `quiltd envtest`, which stands in for the etcd and kube-apiserver of controller-runtime's test package
+//! envtest. The tests start it with the flags that envtest uses, and check the behaviour that operators' test suites
+//! rely on.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,7 +26,7 @@ use tokio_rustls::TlsAcceptor;
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const SERVICES: &str = "/api/v1/namespaces/default/services";
 
-/// Like the authorities that envtest makes for each start.
+/// A certificate authority like those that envtest makes for each start.
 struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
@@ -52,6 +54,7 @@ impl Authority {
     }
 }
 
+/// The running stand-ins for etcd and kube-apiserver, with the means to connect to them.
 struct Environment {
     etcd: Process,
     apiserver: Process,
@@ -62,23 +65,26 @@ struct Environment {
     _dir: TempDir,
 }
 
+/// Runs `quiltd envtest`, and returns the directory of programs that it prints.
 async fn print_assets(dir: &Path) -> Result<PathBuf> {
     let output = Command::new(binary::quiltd()?).arg("envtest").env("XDG_CACHE_HOME", dir).output().await?;
     ensure!(output.status.success(), "{output:?}");
     Ok(String::from_utf8(output.stdout)?.trim_end().into())
 }
 
-/// Asks a program for its flags, and starts it.
+/// Asks a program for its flags as envtest does, and then starts it.
 async fn launch(program: PathBuf, flags: &str, log: PathBuf) -> Result<Process> {
     let help = Command::new(&program).arg("--help").output().await?;
     ensure!(help.status.success() && !String::from_utf8_lossy(&help.stdout).contains("--insecure-port"), "{help:?}");
+
     let mut process = Process::new(program, flags.split_whitespace().map(str::to_owned).collect(), log);
     process.start()?;
     Ok(process)
 }
 
 impl Environment {
-    /// `own_flags` may name the directory of certificates as `DIR`.
+    /// Starts both programs. `own_flags` are added for kube-apiserver, and may name the directory of certificates as
+    /// `DIR`.
     async fn start(own_flags: &str) -> Result<Self> {
         let temporary = tempfile::tempdir()?;
         let dir = temporary.path();
@@ -94,6 +100,7 @@ impl Environment {
              --listen-peer-urls=http://{host}:2380 --unsafe-no-fsync=true"
         );
         let etcd = launch(assets.join("etcd"), &flags, dir.join("etcd.log")).await?;
+
         let serving = Authority::new()?;
         let clients = Authority::new()?;
         let serving_ca = serving.0.pem();
@@ -104,6 +111,7 @@ impl Environment {
         std::fs::write(dir.join("apiserver.key"), key.serialize_pem())?;
         std::fs::write(dir.join("client-cert-auth-ca.crt"), clients.0.pem())?;
         std::fs::write(dir.join("tokens.csv"), "secret,ann,7,\"dev,ops\"\n")?;
+
         let base = format!("https://{host}:6443");
         let flags = format!(
             "--authorization-mode=RBAC --bind-address={host} --cert-dir={shown} \
@@ -113,10 +121,12 @@ impl Environment {
             own_flags.replace("DIR", &shown.to_string())
         );
         let apiserver = launch(assets.join("kube-apiserver"), &flags, dir.join("apiserver.log")).await?;
+
         let anonymous = Client::new(&base, &serving_ca, Credential::None)?;
         anonymous.wait_for("/healthz", 200).await.with_context(|| apiserver.last_words())?;
         let admin = Client::new(&base, &serving_ca, clients.issue_client("admin", "system:masters")?)?;
         admin.get("/api/v1/namespaces/default").await?.expect(200)?;
+
         Ok(Self { etcd, apiserver, admin, clients, base, serving_ca, _dir: temporary })
     }
 
@@ -145,15 +155,17 @@ async fn install_and_delete_definition(admin: &Client) -> Result<()> {
     let names = json!({"plural": "gears", "kind": "Gear"});
     let spec = json!({"group": "example.com", "scope": "Cluster", "names": names, "versions": [version]});
     admin.post(DEFINITIONS, &json!({"metadata": {"name": "gears.example.com"}, "spec": spec})).await?.expect(201)?;
+
     admin.wait_for("/apis/example.com/v1", 200).await?;
     let gear = json!({"apiVersion": "example.com/v1", "kind": "Gear", "metadata": {"name": "a"}});
     admin.post("/apis/example.com/v1/gears", &gear).await?.expect(201)?;
+
     let path = format!("{DEFINITIONS}/gears.example.com");
     admin.delete(&path).await?.expect(200)?;
     admin.wait_for(&path, 404).await.map(drop)
 }
 
-/// Writes what controllers would change, and returns the paths with what the API has stored.
+/// Writes objects that controllers would normally change, and returns each path with the object as stored.
 async fn write_objects(admin: &Client) -> Result<Vec<(String, Value)>> {
     let named = |spec: Value| json!({"metadata": {"name": "a"}, "spec": spec});
     let template = |policy: &str| pod("", json!({"restartPolicy": policy}));
@@ -163,6 +175,7 @@ async fn write_objects(admin: &Client) -> Result<Vec<(String, Value)>> {
     let balancer =
         json!({"type": "LoadBalancer", "clusterIP": "10.0.0.50", "selector": {"app": "a"}, "ports": [{"port": 80}]});
     let node = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+
     let mut written = Vec::new();
     for (collection, object, status) in [
         ("/apis/apps/v1/namespaces/default/deployments", set.clone(), Some(ready.clone())),
@@ -190,6 +203,7 @@ async fn write_objects(admin: &Client) -> Result<Vec<(String, Value)>> {
         }
         written.push((path, stored));
     }
+
     admin.delete("/api/v1/namespaces/old").await?.expect(200)?;
     Ok(written)
 }
@@ -203,17 +217,20 @@ async fn what_a_suite_writes_stays() -> Result<()> {
     ensure!(log.contains("--feature-gates has no effect") && !log.contains("--cert-dir has no effect"), "{log}");
 
     let written = write_objects(admin).await?;
-    // More than any default limit allows.
+    // These are more Secrets than any default limit allows.
     for number in 0..120 {
         admin
             .post("/api/v1/namespaces/kube-public/secrets", &json!({"metadata": {"name": format!("s{number}")}}))
             .await?
             .expect(201)?;
     }
+
     install_and_delete_definition(admin).await?;
+
     for (path, stored) in &written {
         assert_eq!(&admin.get(path).await?.expect(200)?, stored, "{path}");
     }
+
     for (path, absent) in [
         ("/api/v1/namespaces/default/pods/plain", "/spec/volumes"),
         ("/api/v1/namespaces/default/pods/plain", "/spec/serviceAccountName"),
@@ -229,6 +246,7 @@ async fn what_a_suite_writes_stays() -> Result<()> {
     ] {
         assert_eq!(admin.get(path).await?.expect(200)?.pointer(absent), None, "{path}");
     }
+
     assert_eq!(admin.get(&format!("{SERVICES}/kubernetes")).await?.expect(200)?["spec"]["clusterIP"], "10.0.0.1");
     let plain = format!("{PODS}/plain");
     let before = admin.get(&plain).await?.expect(200)?;
@@ -246,7 +264,8 @@ async fn flags_decide_who_logs_in_and_what_is_admitted() -> Result<()> {
         let client = environment.connect(credential)?;
         let review = client.post("/apis/authentication.k8s.io/v1/selfsubjectreviews", &json!({})).await?.expect(201)?;
         let found = &review["status"]["userInfo"];
-        assert_eq!((&found["username"], &found["groups"]), (&json!(user), &groups));
+        assert_eq!(found["username"], user);
+        assert_eq!(found["groups"], groups);
         client.get(PODS).await?.expect(403)?;
     }
     for unknown in [Authority::new()?.issue_client("admin", "system:masters")?, Credential::Bearer("other".into())] {
@@ -257,17 +276,20 @@ async fn flags_decide_who_logs_in_and_what_is_admitted() -> Result<()> {
     let mut plain = pod("a", json!({}));
     let refusal = admin.post(PODS, &plain).await?.expect(403)?.to_string();
     ensure!(refusal.contains("error looking up service account default/default"), "{refusal}");
+
     let account = json!({"metadata": {"name": "default"}});
     admin.post("/api/v1/namespaces/default/serviceaccounts", &account).await?.expect(201)?;
     let refusal = admin.post(PODS, &plain).await?.expect(422)?.to_string();
     ensure!(refusal.contains("privileged: Forbidden: disallowed by cluster policy"), "{refusal}");
+
     plain["spec"]["containers"][0]["securityContext"] = json!({});
     let stored = admin.post(PODS, &plain).await?.expect(201)?;
     ensure!(stored["spec"]["volumes"][0]["projected"].is_object(), "{stored}");
+
     environment.stop().await
 }
 
-/// Refuses every object, with the first line of the request as the reason.
+/// Serves a webhook that refuses every object, with the first line of the HTTP request as the reason.
 async fn refuse_all(port: TcpListener, acceptor: TlsAcceptor) -> Result<()> {
     loop {
         let mut stream = BufReader::new(acceptor.accept(port.accept().await?.0).await?);
@@ -276,17 +298,19 @@ async fn refuse_all(port: TcpListener, acceptor: TlsAcceptor) -> Result<()> {
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).context("a length")?;
         let mut body = vec![0; length.parse()?];
         stream.read_exact(&mut body).await?;
+
         let uid = serde_json::from_slice::<Value>(&body)?["request"]["uid"].take();
         let response = json!({"uid": uid, "allowed": false, "status": {"code": 403, "message": head.lines().next()}});
         let body = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
+
         let answer = format!("HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n{body}");
         stream.write_all(answer.as_bytes()).await?;
         stream.shutdown().await?;
     }
 }
 
-/// As envtest installs it: on a port that is chosen after the start, with two slashes in its URL, and with its own
-/// certificate in place of that of its authority.
+/// The webhook is configured as envtest does it: on a port that is chosen after the start, with two slashes in its URL,
+/// and with the server's certificate as `caBundle` instead of its CA's.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_webhook_of_the_suite_is_called() -> Result<()> {
     let environment = Environment::start("").await?;
@@ -295,9 +319,11 @@ async fn a_webhook_of_the_suite_is_called() -> Result<()> {
     let config = rustls::ServerConfig::builder_with_provider(cluster_tests::client::crypto_provider().into());
     let config = config.with_safe_default_protocol_versions()?.with_no_client_auth();
     let config = config.with_single_cert(vec![certificate.der().clone()], key.into())?;
+
     let port = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("https://{}//validate-x", port.local_addr()?);
     let server = tokio::spawn(refuse_all(port, TlsAcceptor::from(Arc::new(config))));
+
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["configmaps"]});
     let hook = json!({
         "name": "x.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None", "rules": [rule],
@@ -306,10 +332,12 @@ async fn a_webhook_of_the_suite_is_called() -> Result<()> {
     let admin = &environment.admin;
     let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
     admin.post(path, &json!({"metadata": {"name": "x"}, "webhooks": [hook]})).await?.expect(201)?;
+
     let map = json!({"metadata": {"generateName": "a"}});
     let refusal = until("the webhook refuses", || async { admin.post(CONFIG_MAPS, &map).await?.expect(403) }).await?;
     let expected = "admission webhook \"x.example.com\" denied the request: POST /validate-x?timeout=10s HTTP/1.1";
     assert_eq!(refusal["message"], expected);
+
     server.abort();
     environment.stop().await
 }
@@ -318,7 +346,9 @@ async fn a_webhook_of_the_suite_is_called() -> Result<()> {
 async fn real_programs_are_not_replaced() -> Result<()> {
     let dir = tempfile::tempdir()?;
     std::fs::write(dir.path().join("etcd"), "real")?;
+
     let output = Command::new(binary::quiltd()?).args(["envtest", "--dir"]).arg(dir.path()).output().await?;
+
     ensure!(output.status.code() == Some(5), "{output:?}");
     assert_eq!(std::fs::read_to_string(dir.path().join("etcd"))?, "real");
     Ok(())

@@ -1,5 +1,5 @@
-//! Writers on all replicas while replicas are killed: no acknowledged write is lost or applied twice, and clients of
-//! running replicas see no more than a pause.
+//! Tests failover with clients that write through all replicas while replicas are killed or paused. No acknowledged
+//! write may be lost or applied twice, and clients of running replicas see no more than a pause.
 
 use std::time::Duration;
 
@@ -33,16 +33,19 @@ async fn the_leader_is_killed() -> Result<()> {
 
     cluster.recover(&[leader]).await?;
     writers.progress(&cluster.ids(), 20).await?;
+
     let records = writers.stop().await?;
     print!("{}", writers::check_unharmed(&records, &live)?);
     writers::check(&records, &cluster).await?;
     writers::check_watch(&records, &mut watch).await?;
+
     cluster.passed();
     Ok(())
 }
 
-/// The leader is paused in the middle of writes and resumes when another one leads. It answers requests of that time
-/// with current data, writes through it take effect once, and clients of the other replicas see no more than a pause.
+/// The leader is paused in the middle of writes, and resumes when another replica leads. It answers the requests that
+/// have waited with current data, writes through it take effect once, and clients of the other replicas see no more
+/// than a pause.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_is_paused() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -57,6 +60,7 @@ async fn the_leader_is_paused() -> Result<()> {
     writers.progress(&live, 50).await?;
     let newest = live.iter().filter_map(|id| writers.record(*id).acknowledged.pop()).max_by_key(|write| write.at);
     let newest = newest.context("writes were acknowledged")?;
+
     // This request waits in the leader's socket, before any message of the other replicas.
     let asking = tokio::spawn({
         let own = own.clone();
@@ -68,6 +72,7 @@ async fn the_leader_is_paused() -> Result<()> {
         async move { own.create_config_map("while-paused").await }
     });
     writers.progress(&live, 20).await?;
+
     cluster.resume(paused)?;
     asking.await??.expect(200).context("a stale leader answered")?;
     writing.await??;
@@ -75,6 +80,7 @@ async fn the_leader_is_paused() -> Result<()> {
         let write = writers.record(live[0]).acknowledged.pop().context("writes go on")?;
         own.get(&format!("{CONFIG_MAPS}/{}", write.name)).await?.expect(200).context("a stale leader answered")?;
     }
+
     writers.progress(&cluster.ids(), 20).await?;
     let records = writers.stop().await?;
     writers::check_unharmed(&records, &live)?;
@@ -82,6 +88,7 @@ async fn the_leader_is_paused() -> Result<()> {
     for id in cluster.ids() {
         cluster.admin(id)?.get(&format!("{CONFIG_MAPS}/while-paused")).await?.expect(200)?;
     }
+
     cluster.passed();
     Ok(())
 }
@@ -95,19 +102,23 @@ async fn a_follower_is_down_for_a_while() -> Result<()> {
     let live = cluster.others(dead);
     let writers = Writers::start(&cluster, &cluster.ids())?;
     writers.progress(&live, 20).await?;
+
     cluster.kill(dead).await?;
     let before = cluster.log(leader)?.lines().count();
     tokio::time::sleep(Duration::from_secs(3)).await;
     writers.progress(&live, 20).await?;
+
     let logged = cluster.log(leader)?.lines().count() - before;
     println!("the leader logged {logged} lines in three seconds");
     // About 25 missed heartbeats a second and some attempts to replicate. Without backoff there are thousands.
     ensure!(logged < 300, "the leader logged {logged} lines about one dead follower");
+
     cluster.recover(&[dead]).await?;
     let records = writers.stop().await?;
     for id in &live {
         ensure!(records[id].errors.is_empty(), "a client of replica {id} saw {:?}", records[id].errors);
     }
+
     cluster.wait_converged(CONFIG_MAPS).await?;
     cluster.passed();
     Ok(())
@@ -121,9 +132,11 @@ async fn all_are_killed_at_once() -> Result<()> {
     let ids = cluster.ids();
     let writers = Writers::start(&cluster, &cluster.ids())?;
     writers.progress(&ids, 50).await?;
+
     cluster.kill_all(&ids).await?;
     cluster.recover(&ids).await?;
     writers.progress(&ids, 20).await?;
+
     let records = writers.stop().await?;
     writers::check(&records, &cluster).await?;
     cluster.passed();
@@ -137,12 +150,14 @@ async fn followers_are_killed_in_turn() -> Result<()> {
     let leader = cluster.leader().await?;
     let followers = cluster.others(leader);
     let writers = Writers::start(&cluster, &[leader])?;
+
     for follower in followers {
         cluster.kill(follower).await?;
         writers.progress(&[leader], 50).await?;
         cluster.recover(&[follower]).await?;
         cluster.wait_converged("/api/v1/namespaces").await?;
     }
+
     let records = writers.stop().await?;
     ensure!(records[&leader].errors.is_empty(), "a client of the leader saw {:?}", records[&leader].errors);
     writers::check(&records, &cluster).await?;
@@ -150,12 +165,13 @@ async fn followers_are_killed_in_turn() -> Result<()> {
     Ok(())
 }
 
-/// What one replica has answered is known to every other at once: objects are created on one and read, changed and
-/// deleted on another, for every pair, without a wrong 404 or 401.
+/// A write that one replica has answered is visible on every other replica at once. For every pair of replicas, objects
+/// are created on one and read, changed and deleted on the other, without a wrong 404 or 401.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_answer_holds_on_every_replica() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let clients = cluster.ids().into_iter().map(|id| Ok((id, cluster.admin(id)?))).collect::<Result<Vec<_>>>()?;
+
     for round in (0..20).map(|round| round.to_string()) {
         for (here, first) in &clients {
             for (there, second) in &clients {
@@ -165,15 +181,18 @@ async fn an_answer_holds_on_every_replica() -> Result<()> {
                 let object = serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
                 first.post(CONFIG_MAPS, &object).await?.expect(201)?;
                 second.get(&path).await?.expect(200).with_context(|| what("GET"))?;
+
                 let change = serde_json::json!({"data": {"round": round}});
                 second.patch(&path, &change).await?.expect(200).with_context(|| what("PATCH"))?;
                 let read = first.get(&path).await?.expect(200)?;
                 ensure!(read["data"]["round"] == round.as_str(), "replica {here} shows an older object: {read}");
+
                 second.delete(&path).await?.expect(200).with_context(|| what("DELETE"))?;
                 first.get(&path).await?.expect(404).with_context(|| what("GET of what was deleted"))?;
             }
         }
     }
+
     cluster.passed();
     Ok(())
 }
@@ -189,26 +208,36 @@ async fn a_replica_without_a_leader_answers_stale_reads() -> Result<()> {
     let id = tenant.post("/api/clusters", &made).await?.expect(201)?["id"].clone();
     let path = format!("/api/clusters/{}", id.as_str().context("an id")?);
     tenant.get(&path).await?.expect(200)?;
+
     cluster.kill_all(others).await?;
+
     let answer = tenant.request(reqwest::Method::GET, &format!("{path}?consistency=stale")).send().await?;
     ensure!(answer.status() == 200, "{}", answer.status());
     ensure!(answer.headers().get("x-quilt-stale").is_some_and(|stale| stale == "true"), "{:?}", answer.headers());
     ensure!(answer.json::<serde_json::Value>().await?["id"] == id, "another cluster");
+
     cluster.passed();
     Ok(())
 }
 
-/// On a real disk a vote takes two syncs, and in the tests of `quilt-raft` only one.
+/// A leader is elected although each sync takes 1.1 s. On a real disk a vote takes two syncs, which the tests of
+/// `quilt-raft`, with one sync, cannot show.
 #[tokio::test]
 async fn a_leader_is_elected_on_slow_disks() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let ids = cluster.ids();
     cluster.kill_all(&ids).await?;
-    ids.iter().try_for_each(|id| cluster.attach_shim(*id, &cluster_tests::binary::shim()?))?;
+    for id in &ids {
+        cluster.attach_shim(*id, &cluster_tests::binary::shim()?)?;
+    }
     cluster.recover(&ids).await?;
     let leader = cluster.leader().await?;
-    ids.iter().try_for_each(|id| cluster.loaded_shim(*id)?.slow_syncs(Duration::from_millis(1_100)))?;
+
+    for id in &ids {
+        cluster.loaded_shim(*id)?.slow_syncs(Duration::from_millis(1_100))?;
+    }
     cluster.kill(leader).await?;
+
     let admin = cluster.admin(leader % 3 + 1)?;
     let object = json!({"metadata": {"generateName": "after-"}});
     until("a write succeeds", || async { admin.post(CONFIG_MAPS, &object).await?.expect(201) }).await?;
@@ -216,7 +245,8 @@ async fn a_leader_is_elected_on_slow_disks() -> Result<()> {
     Ok(())
 }
 
-/// Every replica has the indexes of a cluster with Pods, and none has those of an idle one. A new leader serves both.
+/// Every replica keeps the indexes of controllers and scheduler for a cluster with Pods, and none for an idle cluster.
+/// A new leader serves both clusters.
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_keep_indexes_unless_a_cluster_is_idle() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -227,6 +257,7 @@ async fn followers_keep_indexes_unless_a_cluster_is_idle() -> Result<()> {
     let node = busy.register("node").await?;
     node.beat().await?;
     busy.run("before", 1).await?;
+
     let indexed =
         [r#"quiltd_clusters_indexed{index="controllers"} 1"#, r#"quiltd_clusters_indexed{index="scheduler"} 1"#];
     for id in cluster.ids() {
@@ -240,9 +271,11 @@ async fn followers_keep_indexes_unless_a_cluster_is_idle() -> Result<()> {
         Ok(())
     })
     .await?;
+
     let namespace = json!({"metadata": {"name": "new"}});
     idle.next().post(&idle.kubernetes_path("/api/v1/namespaces"), &namespace).await?.expect(201)?;
     idle.next().wait_for(&idle.kubernetes_path("/api/v1/namespaces/new/serviceaccounts/default"), 200).await?;
+
     cluster.passed();
     Ok(())
 }

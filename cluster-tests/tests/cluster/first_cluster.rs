@@ -1,4 +1,6 @@
-//! The pages for a new user: from the package on empty hosts to an application, and the move from k3s.
+//! Tests the manual's pages for a new user, on simulated hosts: from the package on empty hosts to an application, and
+//! the move from k3s. Each test is a list of [`Step`]s that alternate between a page's commands and checks of their
+//! result.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
@@ -14,7 +16,8 @@ const FROM_K3S: &str = "docs/start/from-k3s.md";
 const NODES: &str = "docs/operate/nodes.md";
 const DNS: &str = "docs/reference/dns.md";
 
-/// Takes `quiltd` away from the hosts, and packs a link to it: the program itself would take long to compress.
+/// Removes `quiltd` from the hosts, and builds packages with a link to it, since the program itself would take long to
+/// compress.
 const PACK: &str =
     "mkdir -p files/{bin,share/man/man1}; ln -s /mnt/quiltd files/bin; touch files/share/man/man1/quiltd-setup.1.gz
     for architecture in amd64 arm64; do tar -czf target/dist/quiltd-0-linux-$architecture.tar.gz files; done
@@ -23,7 +26,7 @@ const PACK: &str =
         ssh -n $host 'cd /usr/local/bin; touch /mnt/quiltd; mount --bind quiltd /mnt/quiltd; umount quiltd; rm quiltd'
     done";
 
-/// Gives the hosts the packages and the mirror.
+/// Copies the packages and the settings for the image mirror to the hosts.
 const PREPARE: &str = r#"serve-images traefik
     mkdir quiltd; echo 'registries-file: mirror' > quiltd/agent.yaml
     echo 'mirrors: {docker.io: {endpoint: ["http://10.0.0.254:5000"]}}' > quiltd/mirror
@@ -36,9 +39,9 @@ const FUNCTIONS: &str = r#"refused() { local code=0; "${@:3}" &> said || code=$?
     has_one_pod() { [ "$(kubectl get pods -A -l "app=$1" --field-selector status.phase!=Failed -o name | wc -l)" = 1 ]; }"#;
 
 pub(crate) enum Step {
-    /// A page, and the anchors of its part.
+    /// Runs the commands of a page. The second field selects a part by its anchors, or is empty.
     Follow(&'static str, &'static str),
-    /// What a script shows, and the script.
+    /// Runs a script, which is the second field. The first is the claim that the script checks.
     Check(&'static str, &'static str),
 }
 use Step::{Check, Follow};
@@ -49,12 +52,14 @@ async fn run(count: u8, steps: &[Step]) -> Result<()> {
     hosts
         .run(&format!("mkdir -p target/dist; cat > target/dist/install.sh <<'INSTALLER'\n{installer}INSTALLER\n{PACK}"))
         .await?;
+
     follow_steps(&hosts, steps).await
 }
 
-/// The administrator's host must have the packages in `target/dist`.
+/// Runs the steps in order. The administrator's host must have the packages in `target/dist`.
 pub(crate) async fn follow_steps(hosts: &Hosts, steps: &[Step]) -> Result<()> {
     hosts.run(PREPARE).await?;
+
     for step in steps {
         let result = match step {
             Follow(page, part) => hosts.follow_page(&format!("{page}{part}")).await,
@@ -127,7 +132,8 @@ async fn one_host_grows_to_three_and_is_lost() -> Result<()> {
     run(3, &TO_THREE_HOSTS).await
 }
 
-/// From an empty host to an application with TLS and a claim on three hosts, without those that only look or wait.
+/// Counts the commands from an empty host to an application with TLS and a claim on three hosts. Commands that only
+/// look or wait do not count.
 #[test]
 fn the_way_takes_eleven_commands() -> Result<()> {
     let parts = [
@@ -135,24 +141,26 @@ fn the_way_takes_eleven_commands() -> Result<()> {
         (APPLICATION, "#run-it..update-it"),
         (APPLICATION, "#survive-the-loss-of-a-host.."),
     ];
-    let changes = |line: &&str| {
+    let is_change = |line: &&str| {
         ["ssh ", "quiltd ", "kubectl ", "openssl "].iter().any(|program| line.starts_with(program))
             && !line.split(' ').any(|word| ["get", "logs", "status", "wait"].contains(&word))
     };
+
     let mut count = 0;
     for (page, part) in parts {
         count += pages::load(&format!("{page}{part}"))?
             .blocks
             .iter()
             .flat_map(|block| block.text.lines())
-            .filter(changes)
+            .filter(is_change)
             .count();
     }
+
     ensure!(count == 11, "{count} commands");
     Ok(())
 }
 
-/// An application of Helm on host-2, which stands in for k3s.
+/// Installs an application with Helm on host-2, which stands in for k3s.
 const OLD_CLUSTER: &str = r#"ssh -n 10.0.0.2 quiltd kubeconfig > k3s.yaml; export KUBECONFIG=k3s.yaml
     mkdir -p chart/templates; echo '{apiVersion: v2, name: blog, version: 1.0.0}' > chart/Chart.yaml
     cat > chart/templates/all.yaml <<'END'

@@ -1,4 +1,6 @@
-//! The floating address on hosts with networks of their own, as their kernels and a client see it.
+//! Tests the floating address: a virtual IP address (VIP) that one replica, the *holder*, adds to its host, and that
+//! moves when the holder fails. The tests run on simulated hosts with networks of their own, and observe their kernels
+//! and a client.
 
 use std::time::Instant;
 
@@ -9,8 +11,8 @@ use cluster_tests::wait::until;
 const ALL: [u8; 3] = [1, 2, 3];
 const SET: &str = "quiltd operator endpoint set --vip";
 
-/// Replicas 1 and 2 listen on their own address, replica 3 on all. The client never asks again for a MAC address that it
-/// knows, so only an announcement moves it.
+/// Installs three replicas. Replicas 1 and 2 listen on their own address, replica 3 on all addresses. The client never
+/// refreshes a MAC address that it knows, so only a gratuitous ARP redirects it.
 const INSTALL: &str = r"
     quiltd init --initial-cluster 1=10.0.0.1:7443,2=10.0.0.2:7443,3=10.0.0.3:7443 --out cp
     echo QUILTD_LISTEN=0.0.0.0:6443 >> cp/replica-3/server.env
@@ -38,13 +40,13 @@ async fn with_replicas(test: impl AsyncFnOnce(&Hosts) -> Result<()>) -> Result<(
     }
 }
 
-/// The hosts whose kernel has the address.
+/// Returns the hosts whose kernel has the floating address.
 async fn holders(hosts: &Hosts) -> Result<Vec<u8>> {
     let script = r#"for n in 1 2 3; do [ -z "$(ssh -n 10.0.0.$n ip address show to 10.0.0.100)" ] || echo $n; done"#;
     Ok(hosts.run(script).await?.lines().map(str::parse).collect::<Result<_, _>>()?)
 }
 
-/// The replica that a client reaches at the address.
+/// Returns the replica that a client reaches at the floating address.
 async fn answering(hosts: &Hosts) -> Result<u8> {
     let curl = r#"curl -fsS -m 2 --cacert cp/ca.crt -H "Authorization: Bearer $(< cp/admin.key)""#;
     let mut status = hosts.json(&format!("{curl} https://10.0.0.100:6443/api/admin/status")).await?;
@@ -71,7 +73,7 @@ async fn make_leader(hosts: &Hosts, n: u8) -> Result<()> {
     wait_for_script(hosts, &format!("{leads} || quiltd operator raft transfer-leadership {n} --yes")).await
 }
 
-/// Each with the scripts for the holder's host that begin and end it.
+/// The faults of a holder: a name, and the scripts for its host that begin and end the fault.
 const FAULTS: [(&str, &str, &str); 5] = [
     ("killed", "systemctl kill --signal=KILL quiltd", "systemctl restart quiltd"),
     ("hung", "systemctl kill --signal=STOP quiltd", "systemctl kill --signal=CONT quiltd"),
@@ -90,17 +92,23 @@ async fn the_address_leaves_a_holder_that_fails() -> Result<()> {
     with_replicas(async |hosts| {
         hosts.run(&format!("{SET} 10.0.0.100; quiltd kubeconfig > vip.kubeconfig")).await?;
         hosts.run("grep 'server: https://10.0.0.100:6443' vip.kubeconfig").await?;
+
         for (round, (_, begin, end)) in FAULTS.into_iter().enumerate() {
             let holder = wait_for_holder(hosts, &[]).await?;
             make_leader(hosts, if round % 2 == 0 { holder } else { holder % 3 + 1 }).await?;
+
             hosts.run_on(holder, begin).await?;
             wait_for_holder(hosts, &[holder]).await?;
+
             let write = format!("kubectl --kubeconfig vip.kubeconfig label --overwrite ns default round={round}");
             wait_for_script(hosts, &write).await?;
+
             hosts.run_on(holder, end).await?;
             hosts.run(&format!("quiltd status --wait --address 10.0.0.{holder}")).await?;
         }
+
         check_elections(hosts).await?;
+
         hosts.run("quiltd operator endpoint remove 10.0.0.100 --yes").await?;
         until("no host has the address", || async {
             ensure!(holders(hosts).await?.is_empty());
@@ -111,18 +119,20 @@ async fn the_address_leaves_a_holder_that_fails() -> Result<()> {
     .await
 }
 
-/// Every replica leads once, and none takes or releases the address. A holder that gets no CPU time for a second loses
-/// it rightly, so a slow machine has three attempts.
+/// Checks that elections do not move the address: every replica leads once, and none takes or releases it. A holder
+/// that gets no CPU time for a second rightly loses the address, so a slow machine has three attempts.
 async fn check_elections(hosts: &Hosts) -> Result<()> {
     let changes = "for n in 1 2 3; do ssh -n 10.0.0.$n 'sed -n \"/floating address/p\" /var/log/quiltd.log'; done";
     for _ in 0..3 {
         wait_for_holder(hosts, &[]).await?;
         let before = hosts.run(changes).await?;
         ensure!(before.contains("took the floating address"));
+
         for n in ALL {
             make_leader(hosts, n).await?;
             wait_for_script(hosts, "quiltd operator endpoint list | grep 'replica [123]$'").await?;
         }
+
         if hosts.run(changes).await? == before {
             return Ok(());
         }
@@ -163,11 +173,13 @@ async fn an_address_that_cannot_be_held_is_refused_or_an_alarm() -> Result<()> {
         ] {
             check_refused(hosts, ip, code, why).await?;
         }
+
         ensure!(!hosts.run("quiltd kubeconfig").await?.contains("10.0.1.100"), "nobody holds it");
         wait_for_alarm(hosts, 2, "no interface").await?;
         hosts.run("quiltd operator endpoint remove 10.0.1.100 --yes").await?;
 
-        // Replica 1 cannot send a probe, and so accepts the address of another host. The others do not take it.
+        // Without capabilities, replica 1 cannot send an ARP probe, and so accepts the address of another host.
+        // Replicas 2 and 3 do not take it.
         restart_with(hosts, 1, "").await?;
         check_refused(hosts, "10.0.0.254 --address 10.0.0.1 --no-discovery", 1, "no replica can hold").await?;
         wait_for_alarm(hosts, 3, "02:00:00:00:00:fe has it").await?;
@@ -178,7 +190,7 @@ async fn an_address_that_cannot_be_held_is_refused_or_an_alarm() -> Result<()> {
         wait_for_holder(hosts, &[1, 2]).await?;
         wait_for_alarm(hosts, 1, "10.0.0.100: it needs CAP_NET_ADMIN").await?;
 
-        // The capabilities of the drop-in are enough.
+        // The capabilities that the systemd drop-in grants are enough.
         let drop_in = include_str!("../../../src/quiltd/systemd/floating-address.conf");
         let granted: String = drop_in.lines().filter_map(|line| line.strip_prefix("AmbientCapabilities=")).collect();
         restart_with(hosts, 1, &granted.replace(' ', "").replace("CAP_", ",+").to_lowercase()).await?;
@@ -207,15 +219,18 @@ async fn measure_the_move() -> Result<()> {
             for leads in [false, true].repeat(3) {
                 let holder = wait_for_holder(hosts, &[]).await?;
                 make_leader(hosts, if leads { holder } else { holder % 3 + 1 }).await?;
+
                 let script = format!(
                     r#"mac() {{ ip neighbour show 10.0.0.100 | cut -d ' ' -f 5; }}; old=$(mac)
                     ssh -n 10.0.0.{holder} '{begin}'
                     while [ "$(mac)" = "$old" ]; do sleep 0.02; done
                     curl -fsS --cacert cp/ca.crt https://10.0.0.100:6443/readyz"#
                 );
+
                 let started = Instant::now();
                 hosts.run(&script).await?;
                 println!("{fault}, leads: {leads}: {:.1?}", started.elapsed());
+
                 hosts.run_on(holder, end).await?;
                 hosts.run(&format!("quiltd status --wait --address 10.0.0.{holder}")).await?;
             }

@@ -1,4 +1,5 @@
-//! Status, readiness, metrics and log of a replica that has lost contact with the majority.
+//! Tests how a replica reports its health, in its status, readiness, metrics and log: above all when it has lost
+//! contact with the majority.
 
 use std::fs::DirEntry;
 use std::io::ErrorKind;
@@ -15,7 +16,7 @@ use reqwest::Method;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-/// A replica needs six seconds. The rest is for a busy host.
+/// The time in which a replica must notice that it has no majority. It needs six seconds; the rest is for a busy host.
 const NOTICED_WITHIN: Duration = Duration::from_secs(30);
 
 /// What happens to the two other replicas, as the survivor sees it.
@@ -23,17 +24,18 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(30);
 enum Fault {
     Killed,
     Stopped,
-    /// They go on without it.
+    /// The other replicas keep running, but the survivor cannot reach them.
     CutOff,
 }
 
+/// The role that the observed replica had before the fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Survivor {
     Led,
     Followed,
 }
 
-/// Also returns the leader.
+/// Starts three replicas behind proxies, and returns them with the leader's ID.
 async fn start() -> Result<(Cluster, u16)> {
     let proxies = Some(ProxyPlan { clients: 1, ..ProxyPlan::default() });
     let cluster = Cluster::launch(Plan { proxies, ..Plan::default() }).await?;
@@ -41,7 +43,7 @@ async fn start() -> Result<(Cluster, u16)> {
     Ok((cluster, leader))
 }
 
-/// The command line with the addresses of these replicas, in this order.
+/// Returns a `quiltd` command line that has the addresses of these replicas, in this order.
 fn cli(cluster: &Cluster, ids: &[u16]) -> Cli {
     let routes = cluster.routes(0);
     let addresses = ids.iter().flat_map(|id| routes.iter().filter(move |(of, _)| of == id));
@@ -49,7 +51,7 @@ fn cli(cluster: &Cluster, ids: &[u16]) -> Cli {
     Cli::at(&addresses.join(","), &cluster.directory().join("cp/ca.crt"))
 }
 
-/// What the alerts of the manual are about.
+/// The metrics that the manual's alerts use.
 #[derive(Debug, PartialEq, Eq)]
 struct Metrics {
     leader: u64,
@@ -83,6 +85,7 @@ async fn count_warnings(cluster: &Cluster, id: u16, text: &str) -> Result<usize>
     .await
 }
 
+/// Takes the majority from one replica, checks what it reports and serves, and checks that it recovers.
 async fn lose_the_majority(fault: Fault, survivor: Survivor) -> Result<()> {
     let (mut cluster, leader) = start().await?;
     let id = if survivor == Survivor::Led { leader } else { leader % 3 + 1 };
@@ -90,9 +93,14 @@ async fn lose_the_majority(fault: Fault, survivor: Survivor) -> Result<()> {
     let replica = cluster.admin(id)?;
     let watch = replica.request(Method::GET, &format!("{CONFIG_MAPS}?watch=true")).send().await?.error_for_status()?;
     let logged_before = cluster.log(id)?.len();
+
     match fault {
         Fault::Killed => cluster.kill_all(&others).await?,
-        Fault::Stopped => others.iter().try_for_each(|other| cluster.pause(*other))?,
+        Fault::Stopped => {
+            for other in &others {
+                cluster.pause(*other)?;
+            }
+        }
         Fault::CutOff => cluster.isolate(id),
     }
 
@@ -100,24 +108,28 @@ async fn lose_the_majority(fault: Fault, survivor: Survivor) -> Result<()> {
         within(NOTICED_WITHIN, "it is not ready", || async { replica.get("/readyz").await?.expect(500) }).await?;
     ensure!(checks.to_string().contains("[-]leader failed: this replica has no contact with a majority"), "{checks}");
     replica.get("/livez").await?.expect(200)?;
+
     let (out, err) = cli(&cluster, &[id]).exits("status", 4).await?;
     ensure!(out.starts_with(&format!("no leader: replica {id} knows of 3 voters")), "{out}");
     ensure!(out.contains(&format!("\nalarm: no leader: replica {id} has no contact with a majority\n")), "{out}");
     ensure!(err.contains("error: no leader"), "{err}");
     let err = cli(&cluster, &[id]).fails("status --wait=1s", 6).await?;
     ensure!(err.contains("is not healthy after 1s: no leader"), "{err}");
+
     let found = metrics(&replica).await?;
     ensure!(matches!(found, Metrics { leader: 0, has_leader: 0, failures_tolerated: 0, alarms: 1.. }), "{found:?}");
+
     ensure!(count_warnings(&cluster, id, "no contact with a majority").await? == 1, "it warns more than once");
     let log = cluster.log(id)?;
     ensure!(log[logged_before..].matches("election").count() <= 4, "every attempt is logged: {log}");
 
-    // Its clients are sent away. Those that allow stale data are served.
+    // The replica refuses its clients, except those that allow stale data.
     tokio::time::timeout(LIMIT, watch.bytes()).await.context("the watch stays open")??;
     replica.get(CONFIG_MAPS).await?.expect(503)?;
     replica.get(&format!("{CONFIG_MAPS}?watch=true&resourceVersion=0")).await?.expect(503)?;
     replica.post(CONFIG_MAPS, &json!({"metadata": {"name": "refused"}})).await?.expect(503)?;
     replica.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).await?.expect(200)?;
+
     let all = cli(&cluster, &[&[id], &others[..]].concat());
     if fault == Fault::CutOff {
         all.run("tenant create elsewhere").await?;
@@ -133,6 +145,7 @@ async fn lose_the_majority(fault: Fault, survivor: Survivor) -> Result<()> {
             Fault::CutOff => {}
         }
     }
+
     let out = cli(&cluster, &[id]).run("status --wait").await?;
     ensure!(out.starts_with("healthy: "), "{out}");
     replica.get(&format!("{CONFIG_MAPS}/refused")).await?.expect(404)?;
@@ -142,6 +155,7 @@ async fn lose_the_majority(fault: Fault, survivor: Survivor) -> Result<()> {
         Ok(())
     })
     .await?;
+
     cluster.passed();
     Ok(())
 }
@@ -164,13 +178,14 @@ cases! {
     a_follower_that_is_cut_off: CutOff, Followed;
 }
 
-/// One lost voter is an alarm on both others, which stay ready. A follower that starts alone does not take the leader of
-/// its stored vote for a leader.
+/// One lost voter is an alarm on both other replicas, which stay ready. A follower that restarts alone does not report
+/// the replica of its stored vote as the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_voter_is_an_alarm() -> Result<()> {
     let (mut cluster, leader) = start().await?;
     let lost = leader % 3 + 1;
     let follower = (leader + 1) % 3 + 1;
+
     let mut watching = cli(&cluster, &[leader]).start("status --watch")?;
     let mut lines = BufReader::new(watching.stdout.take().context("it is piped")?).lines();
     let mut wait_for_line = async |start: &str| {
@@ -180,11 +195,13 @@ async fn a_lost_voter_is_an_alarm() -> Result<()> {
         };
         tokio::time::timeout(LIMIT, found).await.with_context(|| format!("no line begins with {start}"))?
     };
+
     wait_for_line("healthy: ").await?;
     cluster.kill(lost).await?;
     wait_for_line("degraded: ").await?;
     wait_for_line(&format!("alarm: degraded: replica {lost} does not answer")).await?;
     drop(watching);
+
     for id in [leader, follower] {
         count_warnings(&cluster, id, "a voter does not answer").await?;
         let found = metrics(&cluster.admin(id)?).await?;
@@ -196,6 +213,7 @@ async fn a_lost_voter_is_an_alarm() -> Result<()> {
     cluster.restart(follower)?;
     let status = until("it answers", || cluster.status(follower)).await?;
     ensure!(status["leader"].is_null() && status["failures_tolerated"] == 0, "{status}");
+
     cluster.passed();
     Ok(())
 }
@@ -253,6 +271,7 @@ async fn a_reverted_replica_saves_its_state_and_refuses_connections_until_its_re
     let is_saved_state = |file: &DirEntry| file.file_name().to_string_lossy().starts_with("reverted-");
     let saved = data.read_dir()?.flatten().find(is_saved_state).context("the state was not saved")?;
     cluster.operator(&["snapshot", "inspect", &saved.path().to_string_lossy()]).await?;
+
     cluster.passed();
     Ok(())
 }
@@ -271,9 +290,11 @@ async fn the_watchdog_of_systemd_is_on_while_a_replica_serves() -> Result<()> {
     let mut process = Standalone::start(dir.path().join("data"), &[])?.process;
     process.wait_for_output("this replica leads").await?;
     process.stop(LIMIT).await?;
+
     process.environment.insert("NOTIFY_SOCKET".into(), path.into());
     process.environment.insert("WATCHDOG_USEC".into(), "600000".into());
     process.start()?;
+
     for expected in ["READY=1", "WATCHDOG_USEC=600000", "WATCHDOG=1", "WATCHDOG=1"] {
         assert_eq!(receive().await?, expected);
     }

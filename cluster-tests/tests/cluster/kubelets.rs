@@ -1,5 +1,5 @@
-//! The main job with real containers: upstream's kubelet, kube-proxy and CoreDNS serve nginx while replicas fail. The
-//! manual sets it all up: replicas on hosts 1 to 3, kubelets on 4 and 5, and an agent on 6.
+//! Tests that upstream's kubelet, kube-proxy and CoreDNS keep serving nginx in real containers while replicas fail. The
+//! manual's commands set up the simulated hosts: replicas on hosts 1 to 3, kubelets on 4 and 5, and an agent on 6.
 #![expect(clippy::print_stdout, reason = "a run shows its progress, and the logs if it fails")]
 
 use std::collections::BTreeSet;
@@ -20,11 +20,11 @@ const AGENT: u8 = 6;
 /// How nginx's page begins. The name of its Pod follows.
 const WELCOME: &str = "Welcome to nginx on ";
 
-/// Prints a line for each request, from the first on that its host has the rules for.
+/// A client's script. It waits until the Service answers, and then prints a line for each request.
 const CLIENT: &str = "until curl -fs -m 1 http://nginx-service; do sleep 0.2; done
     while :; do curl -fsS -m 30 http://nginx-service || echo \"failed with $?\"; sleep 0.2; done";
 
-/// Commands on the host of a replica.
+/// A fault, with the commands that begin and end it on the host of a replica.
 struct Fault {
     name: &'static str,
     begin: &'static str,
@@ -37,7 +37,7 @@ const KILLED: Fault =
 const HUNG: Fault =
     Fault { name: "hung", begin: "systemctl kill --signal=STOP quiltd", end: "systemctl kill --signal=CONT quiltd" };
 
-/// Its clients still reach it, so it has to send them away.
+/// The replica's clients still reach it, so it has to refuse them.
 const CUT_OFF: Fault = Fault {
     name: "cut off from the other replicas",
     begin: "nft 'add table cut; add chain cut in { type filter hook input priority 0; };
@@ -52,7 +52,7 @@ const UNPLUGGED: Fault = Fault {
     end: "nft delete table cut",
 };
 
-/// The faults, and how long each state lasts at least.
+/// The faults, and the least duration of each fault, of the stop of all replicas, and of the time after that stop.
 struct Plan {
     faults: &'static [Fault],
     fault: Duration,
@@ -82,10 +82,12 @@ async fn nginx_is_served_through_long_outages() -> Result<()> {
 async fn hosts_leave_nothing_behind() -> Result<()> {
     let hosts = Hosts::start(1).await?;
     hosts.run_on(1, "systemctl start containerd; test ! -w /proc/sys/vm/swappiness").await?;
+
     let cgroups = std::fs::read_to_string(format!("/proc/{}/cgroup", hosts.pid()))?;
     let name = cgroups.split('/').rfind(|name| name.starts_with("quiltd-admin-")).context("a cgroup of its own")?;
     let find = || std::process::Command::new("find").args(["/sys/fs/cgroup", "-name", name]).output();
     ensure!(!find()?.stdout.is_empty(), "{name} is not found");
+
     // The end of a killed test looks the same to the hosts. A cgroup can be removed only after its last process.
     drop(hosts);
     ensure!(find()?.stdout.is_empty(), "{name} is left");
@@ -102,9 +104,11 @@ async fn run(plan: &Plan) -> Result<()> {
     result
 }
 
+/// One run of the test on its hosts.
 struct Run<'a> {
     hosts: &'a Hosts,
     started: Instant,
+    /// The number of probes so far, which gives each a unique name.
     probes: u32,
 }
 
@@ -112,9 +116,11 @@ impl Run<'_> {
     async fn all(&mut self, plan: &Plan) -> Result<()> {
         self.set_up().await?;
         let containers = self.containers().await?;
+
         for n in KUBELETS {
             self.check_access(n).await.with_context(|| format!("access to host-{n}"))?;
         }
+
         for fault in plan.faults {
             for n in REPLICAS {
                 let state = format!("replica {n} is {}", fault.name);
@@ -122,11 +128,14 @@ impl Run<'_> {
                 self.fail_replica(n, fault, plan.fault).await.context(state)?;
             }
         }
+
         self.report("all replicas are stopped");
         self.stop_all(plan).await.context("all replicas are stopped")?;
         self.check_usage().await?;
+
         let now = self.containers().await?;
         ensure!(now == containers, "Pods or containers have changed from {containers:#?} to {now:#?}");
+
         for n in KUBELETS {
             self.hosts.run_on(n, "systemctl is-active quiltd-proxy containerd kubelet kube-proxy").await?;
             let answers = self.answers(n).await?;
@@ -141,12 +150,13 @@ impl Run<'_> {
         println!("{:6.1} s  {state}", self.started.elapsed().as_secs_f64());
     }
 
-    /// Follows the manual, and adds Pods that nothing would replace: a client on each kubelet, and one on the agent.
+    /// Follows the manual, and adds Pods without a controller: a client on each kubelet, and an idle Pod on the agent.
     async fn set_up(&self) -> Result<()> {
         for name in PAGES {
             self.report(name);
             self.hosts.follow_page(name).await?;
         }
+
         self.report("clients start");
         let mut pods = KUBELETS.map(|n| pod("client", n, CLIENT)).to_vec();
         pods.push(pod("client", AGENT, "exec sleep infinity"));
@@ -155,12 +165,13 @@ impl Run<'_> {
         self.await_answers().await
     }
 
-    /// Logs, commands and forwarded ports reach a kubelet's Pod, and that reaches the API.
+    /// Checks that logs, commands and forwarded ports reach a kubelet's Pod, and that the Pod reaches the API.
     async fn check_access(&self, n: u8) -> Result<()> {
         self.report(&format!("access to host-{n}"));
         let hosts = self.hosts;
         let log = hosts.run(&format!("kubectl logs client-{n} --tail 1")).await?;
         ensure!(log.starts_with(WELCOME), "the log is {log:?}");
+
         let count = format!("head -c 1000000 /dev/zero | kubectl exec -v 6 -i client-{n} -- wc -c 2>&1");
         let count = hosts.run(&count).await?;
         ensure!(count.lines().any(|line| line == "1000000"), "wc did not count all: {count}");
@@ -188,7 +199,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// `kubectl top` has the memory of all nodes, and of all Pods of nginx.
+    /// Checks that `kubectl top` shows the memory of all nodes, and of all Pods of nginx.
     async fn check_usage(&self) -> Result<()> {
         self.report("kubectl top");
         let shown = until("the usage of three nodes and three Pods", || async {
@@ -204,12 +215,14 @@ impl Run<'_> {
         self.hosts.run_on(n, fault.begin).await?;
         let end = tokio::time::Instant::now() + duration;
         self.probe().await?;
-        // The fault has taken effect.
+
+        // This waits until the fault has taken effect.
         self.hosts
             .run(&format!("while curl -fs -m 1 --cacert cp/ca.crt https://10.0.0.{n}:6443/readyz; do sleep 0.2; done"))
             .await?;
         tokio::time::sleep_until(end).await;
         self.await_answers().await?;
+
         self.hosts.run_on(n, fault.end).await?;
         self.await_replicas().await
     }
@@ -220,13 +233,15 @@ impl Run<'_> {
         }
         tokio::time::sleep(plan.full_stop).await;
         self.await_answers().await?;
-        // Two are a majority.
+
+        // Two replicas are a majority.
         for n in [2, 3] {
             self.hosts.run_on(n, "systemctl start quiltd").await?;
         }
         self.report("two replicas are back");
         self.await_ready(&[2, 3]).await?;
         self.probe().await?;
+
         self.hosts.run_on(1, "systemctl start quiltd").await?;
         self.await_replicas().await?;
         tokio::time::sleep(plan.afterwards).await;
@@ -248,34 +263,39 @@ impl Run<'_> {
         self.hosts.run("quiltd status --wait --timeout 2m --token-file cp/admin.key").await.map(drop)
     }
 
-    /// The one kubeconfig works at the first attempt, and all nodes still follow the control plane: each runs a new
-    /// Pod to its end, which on a kubelet has to reach a new Service.
+    /// Checks that the same kubeconfig works at the first attempt, and that all nodes still follow the control plane.
+    /// Each node runs a new Pod to its end, which on a kubelet has to reach a new Service.
     async fn probe(&mut self) -> Result<()> {
         self.probes += 1;
         let name = format!("probe-{}", self.probes);
         self.hosts.run("kubectl get nodes").await?;
+
         let spec = json!({"selector": {"app": "nginx"}, "ports": [{"port": 80}]});
         self.apply(&[json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec})]).await?;
         let address = self.hosts.run(&format!("kubectl get service {name} -o jsonpath={{.spec.clusterIP}}")).await?;
         let fetch = format!("until curl -fs -m 1 {address}; do sleep 0.2; done");
+
         let mut pods = KUBELETS.map(|n| pod(&name, n, &fetch)).to_vec();
         pods.push(pod(&name, AGENT, "true"));
         for pod in &mut pods {
             pod["spec"]["restartPolicy"] = json!("Never");
         }
         self.apply(&pods).await?;
+
         let wait = format!("kubectl wait --for=jsonpath={{.status.phase}}=Succeeded pods -l role={name} --timeout=3m");
         self.hosts.run(&wait).await.map(drop)
     }
 
-    /// A write that is on its way when its replica is given up has no answer, and kubectl repeats only reads.
+    /// Applies objects, with one retry: a write gets no answer if the proxy abandons its replica meanwhile, and kubectl
+    /// itself repeats only reads.
     async fn apply(&self, objects: &[Value]) -> Result<()> {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
         let apply = "kubectl apply --validate=false -f objects.json";
         self.hosts.run(&format!("cat > objects.json <<'END'\n{list}\nEND\n{apply} || {apply}")).await.map(drop)
     }
 
-    /// The Pod that answered each request of the client on a host. It is read there, so it needs no replica.
+    /// Returns the Pod that answered each request of the client on a host. The log is read on that host, so this needs
+    /// no replica.
     async fn answers(&self, n: u8) -> Result<Vec<String>> {
         let log = self.hosts.run_on(n, "cat /var/log/pods/default_client-*/main/0.log").await?;
         let complete = log.rsplit_once('\n').map_or("", |(complete, _)| complete);
@@ -302,7 +322,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// What identifies each Pod that should keep running, and the current run of its container.
+    /// Returns the identity of each Pod that should keep running, with the current run of its container.
     async fn containers(&self) -> Result<BTreeSet<String>> {
         let pods = self.hosts.json("kubectl get pods --all-namespaces -o json").await?;
         let pods = items(&pods).filter(|pod| pod["spec"]["restartPolicy"] == "Always");
@@ -313,13 +333,14 @@ impl Run<'_> {
             ensure!(metadata["deletionTimestamp"].is_null(), "a Pod is being deleted: {pod}");
             Ok(format!("{} {} {} {}", metadata["name"], metadata["uid"], container["containerID"], container["state"]))
         });
+
         let described: BTreeSet<String> = described.collect::<Result<_>>()?;
         ensure!(described.len() == 8, "expected three Pods of nginx, two of CoreDNS and three clients: {described:#?}");
         Ok(described)
     }
 }
 
-/// The Pod `ROLE-N`, which runs a script on `host-N`.
+/// Builds the Pod `ROLE-N`, which runs a script on `host-N`.
 fn pod(role: &str, n: u8, script: &str) -> Value {
     let container = json!({"name": "main", "image": "nginx:1.21", "command": ["sh", "-c", script]});
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("{role}-{n}"), "labels": {"role": role}},

@@ -1,4 +1,5 @@
-//! The main use of the product: kubectl and Quilt clients run real workloads on agents, even when the leader dies.
+//! Tests the main use of the product: kubectl and clients of the Quilt API run real workloads on agents, even when the
+//! leader dies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -13,7 +14,7 @@ use cluster_tests::watch::{Event, Watch};
 use cluster_tests::writers::{self, Writers};
 use serde_json::{Value, json};
 
-/// A shell that says hello until it is stopped stands in for a web server.
+/// A Deployment and its Service. A shell that prints a greeting and then waits stands in for a web server.
 const MANIFEST: &str = r#"
 apiVersion: apps/v1
 kind: Deployment
@@ -55,7 +56,7 @@ async fn web_pods(kubectl: &Kubectl) -> Result<Vec<Value>> {
 }
 
 /// Waits until the Service's endpoints are exactly these pods.
-async fn endpoints_are(kubectl: &Kubectl, names: &BTreeSet<String>) -> Result<()> {
+async fn wait_for_endpoints(kubectl: &Kubectl, names: &BTreeSet<String>) -> Result<()> {
     until("endpoints of the ready pods", || async {
         let slices = kubectl.json(&["get", "endpointslices", "-l", "kubernetes.io/service-name=web"]).await?;
         let named: BTreeSet<String> = items(&slices)
@@ -69,7 +70,7 @@ async fn endpoints_are(kubectl: &Kubectl, names: &BTreeSet<String>) -> Result<()
     .await
 }
 
-async fn rolled_out(kubectl: &Kubectl) -> Result<()> {
+async fn wait_for_rollout(kubectl: &Kubectl) -> Result<()> {
     kubectl.run(&["rollout", "status", "deployment/web", "--timeout=120s"]).await.map(drop)
 }
 
@@ -82,6 +83,7 @@ fn names(pods: &[Value]) -> BTreeSet<String> {
 fn check_surge(before: &[Value], events: &[Event], most: usize, least: usize) -> Result<()> {
     let mut pods: BTreeMap<String, Value> =
         before.iter().map(|pod| (text(&pod["metadata"]["uid"]), pod.clone())).collect();
+
     for event in events {
         let uid = text(&event.object["metadata"]["uid"]);
         if event.kind == "DELETED" {
@@ -89,6 +91,7 @@ fn check_surge(before: &[Value], events: &[Event], most: usize, least: usize) ->
         } else {
             pods.insert(uid, event.object.clone());
         }
+
         let going = pods.values().filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()).count();
         let available = pods.values().filter(|pod| is_ready(pod)).count();
         let at = event.revision();
@@ -110,14 +113,15 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
     let three = kubectl.through(&replicas[2]);
 
     one.run_with(&["apply", "-f", "-"], MANIFEST).await?;
-    rolled_out(&two).await?;
+    wait_for_rollout(&two).await?;
     let pods = web_pods(&three).await?;
     ensure!(pods.len() == 5 && pods.iter().all(is_ready), "five ready pods: {pods:#?}");
     let nodes: BTreeSet<String> = pods.iter().map(|pod| text(&pod["spec"]["nodeName"])).collect();
     ensure!(nodes.len() == 2, "both nodes are used: {nodes:?}");
+
     let service = one.json(&["get", "service", "web"]).await?;
     ensure!(text(&service["spec"]["clusterIP"]).starts_with("10."), "the service has an address: {service}");
-    endpoints_are(&two, &names(&pods)).await?;
+    wait_for_endpoints(&two, &names(&pods)).await?;
 
     // The pod is ready as soon as its process has started, so its first line may take a moment.
     for (pod, through) in names(&pods).iter().zip([&one, &two, &three].into_iter().cycle()) {
@@ -143,13 +147,16 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
     .await?;
 
     three.run(&["label", "pods", "--selector=app=web", "tier=front"]).await?;
+
     let explained = one.run(&["explain", "deployment.spec.strategy"]).await?;
     ensure!(explained.contains("FIELD: strategy <DeploymentStrategy>"), "{explained}");
+
     one.run(&["create", "configmap", "tried", "--from-literal=a=b", "--dry-run=server"]).await?;
     let stored = three.run(&["get", "configmaps", "--output=name"]).await?;
     ensure!(!stored.contains("tried"), "a dry run was stored: {stored}");
+
     two.run(&["scale", "deployment/web", "--replicas=8"]).await?;
-    rolled_out(&three).await?;
+    wait_for_rollout(&three).await?;
     let pods = web_pods(&one).await?;
     ensure!(pods.len() == 8 && pods.iter().all(is_ready), "eight ready pods: {pods:#?}");
 
@@ -158,8 +165,10 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
     let before: Vec<Value> = items(&list).cloned().collect();
     let revision = text(&list["metadata"]["resourceVersion"]);
     let mut watch = Watch::open(&admin.separate()?, &format!("{PODS}?labelSelector=app%3Dweb"), &revision).await?;
+
     three.run(&["set", "env", "deployment/web", "VERSION=2"]).await?;
-    rolled_out(&one).await?;
+    wait_for_rollout(&one).await?;
+
     let old = names(&before);
     watch
         .until("the end of all old pods", |events| {
@@ -171,10 +180,13 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
             old.is_subset(&gone).then_some(())
         })
         .await?;
+
     watch.check_order()?;
     check_surge(&before, &watch.events(), 8 + 2, 8 - 1)?;
+
     let pods = web_pods(&two).await?;
     ensure!(pods.len() == 8 && pods.iter().all(is_ready), "eight ready pods of the new version: {pods:#?}");
+
     let pod = names(&pods).pop_first().context("a pod")?;
     until("the new version's output", || async {
         let output = three.run(&["logs", &pod]).await?;
@@ -186,12 +198,13 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
     let node = cluster.manifest().agents[0].name.clone();
     one.run(&["cordon", &node]).await?;
     two.run(&["drain", &node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=120s"]).await?;
-    rolled_out(&three).await?;
+    wait_for_rollout(&three).await?;
+
     let pods = web_pods(&one).await?;
     let left: Vec<&Value> = pods.iter().filter(|pod| pod["spec"]["nodeName"] == node.as_str()).collect();
     ensure!(left.is_empty(), "a drained node keeps {left:#?}");
     ensure!(pods.iter().filter(|pod| is_ready(pod)).count() == 8, "eight ready pods elsewhere: {pods:#?}");
-    endpoints_are(&two, &names(&pods)).await?;
+    wait_for_endpoints(&two, &names(&pods)).await?;
     three.run(&["uncordon", &node]).await?;
 
     one.run_with(&["delete", "-f", "-", "--timeout=60s"], MANIFEST).await?;
@@ -203,12 +216,13 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
         Ok(())
     })
     .await?;
+
     cluster.passed();
     Ok(())
 }
 
-/// The main steps of the Quilt API, each through another replica: cluster, join token, nodes, workload, placements,
-/// drain, delete.
+/// Takes the main steps of the Quilt API, each through another replica: it creates a cluster, a join token, nodes and a
+/// workload, reports the placements, drains a node and deletes everything.
 #[tokio::test]
 async fn quilt_runs_a_workload() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -217,10 +231,12 @@ async fn quilt_runs_a_workload() -> Result<()> {
         let health = client.with(Credential::None).get("/health").await?.expect(200)?;
         ensure!(health["status"] == "ok", "{health}");
     }
+
     // These nodes send a single heartbeat, so they must not time out.
     let wanted = json!({"name": "prod", "pod_cidr": "10.42.0.0/16", "node_cidr_prefix": 24, "node_timeout_secs": 3600});
     let tenant = Tenant::create(clients, &wanted).await?;
     tenant.get("").await?;
+
     let taken = tenant.next().post("/api/clusters", &wanted).await?.expect(409)?;
     ensure!(taken["error_code"] == "NAME_TAKEN", "{taken}");
     let token = tenant.create_join_token(&json!({"max_uses": 2})).await?;
@@ -231,6 +247,7 @@ async fn quilt_runs_a_workload() -> Result<()> {
         node.beat().await?;
         nodes.push(node);
     }
+
     let late = tenant.next().with(token).post(&tenant.register_path(), &registration("node-c")).await?;
     late.expect(401).context("a spent token")?;
     let list = tenant.list("nodes").await?;
@@ -238,6 +255,7 @@ async fn quilt_runs_a_workload() -> Result<()> {
 
     let spec = json!({"name": "web", "replicas": 4, "command": ["/bin/web"], "image": "web:1"});
     let workload = format!("/workloads/{}", text(&tenant.post("/workloads", &spec, 201).await?["id"]));
+
     let mut reported = 0;
     for node in &nodes {
         let assigned = node.get("placements").await?;
@@ -249,10 +267,12 @@ async fn quilt_runs_a_workload() -> Result<()> {
         }
     }
     ensure!(reported == 4, "{reported} placements were on the nodes");
+
     let placed = tenant.list("placements").await?;
     ensure!(placed.iter().all(|placement| placement["state"] == "running"), "{placed:#?}");
     let spread = |node: &str| placed.iter().filter(|placement| placement["node_id"] == node).count();
     ensure!(nodes.iter().all(|node| spread(&node.id) == 2), "two on each: {placed:#?}");
+
     let shown = tenant.get(&workload).await?;
     ensure!(shown["status"]["running"] == 4, "{shown}");
     let pods = tenant.next().get(&tenant.kubernetes_path(PODS)).await?.expect(200)?;
@@ -267,6 +287,7 @@ async fn quilt_runs_a_workload() -> Result<()> {
         Ok(())
     })
     .await?;
+
     let drained = format!("/nodes/{}", nodes[0].id);
     tenant.post(&format!("{drained}/drain"), &json!({}), 200).await?;
     tenant.post("/reconcile", &json!({}), 200).await?;
@@ -275,16 +296,18 @@ async fn quilt_runs_a_workload() -> Result<()> {
         .next()
         .wait_until("all placements have left the drained node", &tenant.path("/placements"), have_left)
         .await?;
+
     tenant.delete(&drained).await?;
     nodes[0].next().get(&nodes[0].path("allocation")).await?.expect(401).context("a removed node's token")?;
     tenant.delete(&workload).await?;
     tenant.delete("").await?;
+
     cluster.passed();
     Ok(())
 }
 
-/// The identity of each pod's process, which changes when it is restarted.
-fn runs(pods: &[Value]) -> BTreeMap<String, (String, u64)> {
+/// Returns the container ID and restart count of each Pod, keyed by its name. Both change with a restart.
+fn list_container_runs(pods: &[Value]) -> BTreeMap<String, (String, u64)> {
     pods.iter()
         .map(|pod| {
             let status = &pod["status"]["containerStatuses"][0];
@@ -303,7 +326,8 @@ async fn work_continues_when_the_leader_dies() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 2 }).await?;
     let kubectl = Kubectl::new(&cluster)?;
     kubectl.run_with(&["apply", "-f", "-"], MANIFEST).await?;
-    rolled_out(&kubectl).await?;
+    wait_for_rollout(&kubectl).await?;
+
     let leader = cluster.leader().await?;
     let live = cluster.others(leader);
     let survivor = kubectl.through(cluster.replica(live[1])?);
@@ -316,24 +340,27 @@ async fn work_continues_when_the_leader_dies() -> Result<()> {
 
     let killed_at = Instant::now();
     cluster.kill(leader).await?;
-    // Only controllers can do this.
+    // Scaling needs the controllers, so it shows that the new leader runs them.
     let scaled = json!({"spec": {"replicas": 7}});
     follower.patch("/apis/apps/v1/namespaces/default/deployments/web/scale", &scaled).await?.expect(200)?;
-    rolled_out(&survivor).await?;
+    wait_for_rollout(&survivor).await?;
     println!("seven pods ready {:?} after the kill", killed_at.elapsed());
     writers.progress(&live, 30).await?;
+
     let after = web_pods(&survivor).await?;
     ensure!(after.len() == 7 && after.iter().all(is_ready), "seven ready pods: {after:#?}");
-    let runs_after = runs(&after);
-    for (name, run) in runs(&before) {
+    let runs_after = list_container_runs(&after);
+    for (name, run) in list_container_runs(&before) {
         ensure!(runs_after.get(&name) == Some(&run), "pod {name} did not go on as it was: {run:?}, {runs_after:?}");
     }
+
     let some = runs_after.keys().next().context("a pod")?;
     let output = survivor.run(&["logs", some]).await?;
     ensure!(output == format!("hello from {some} version 1\n"), "{output:?}");
 
     cluster.recover(&[leader]).await?;
     writers.progress(&cluster.ids(), 10).await?;
+
     let records = writers.stop().await?;
     print!("{}", writers::check_unharmed(&records, &live)?);
     writers::check(&records, &cluster).await?;
@@ -341,8 +368,10 @@ async fn work_continues_when_the_leader_dies() -> Result<()> {
         cluster.wait_converged(path).await?;
     }
     writers::check_watch(&records, &mut watch).await?;
+
     kubectl.run_with(&["delete", "-f", "-", "--timeout=60s"], MANIFEST).await?;
     kubectl.run(&["wait", "--for=delete", "pods", "-l", "app=web", "--timeout=120s"]).await?;
+
     cluster.passed();
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Membership of the control plane, changed on the command line as an operator does it.
+//! Tests changes of the control plane's Raft membership, made on the command line as an operator makes them: replicas
+//! join, are promoted, demoted and removed.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cli::Cli;
@@ -20,10 +21,12 @@ async fn replicas_join_at_the_same_time() -> Result<()> {
     let cli = Cli::of(&cluster, 1)?;
     cluster.admin(1)?.create_config_map("before").await?;
     let token = Standalone::create_token(&cluster, 3).await?;
+
     let mut joined = Vec::new();
     for n in 0..3 {
         joined.push(Standalone::join(&cluster, &format!("joined-{n}"), &token)?);
     }
+
     until("four replicas vote", || async {
         let votes = voters(&peers(&cli).await?);
         let output = || joined.iter().flat_map(|one| one.process.output()).collect::<Vec<_>>().join("\n--\n");
@@ -31,18 +34,20 @@ async fn replicas_join_at_the_same_time() -> Result<()> {
         Ok(())
     })
     .await?;
+
     for (n, one) in joined.iter().enumerate() {
         let client = one.admin(&cluster)?;
         client.wait_for(&format!("{CONFIG_MAPS}/before"), 200).await?;
         client.create_config_map(&format!("through-{n}")).await?;
     }
+
     ensure!(!cli.run("token list").await?.contains("of 3"), "the token is not spent");
     let mut late = Standalone::join(&cluster, "late", &token)?;
     let status = late.process.wait_for_exit(LIMIT).await?.status;
     let output = late.process.output()?;
     ensure!(!status.success() && output.contains("used up"), "{status}: {output}");
 
-    // Restart one without the flags that it joined with.
+    // One replica restarts without the flags that it joined with.
     let again = joined.pop().context("three joined")?.restart(&[])?;
     let client = again.admin(&cluster)?;
     client.wait_for(&format!("{CONFIG_MAPS}/through-0"), 200).await?;
@@ -51,10 +56,12 @@ async fn replicas_join_at_the_same_time() -> Result<()> {
     client.create_config_map("after").await?;
     let gone = || async { client.delete("/api/admin/replicas/1").await?.expect(200).map(drop) };
     until("the lost one is removed", gone).await?;
+
     let used = client.post("/api/admin/replicas", &json!({"id": 1, "address": "127.0.0.1:9"})).await?.expect(409)?;
     ensure!(used["error"].as_str().is_some_and(|text| text.contains("never used again")), "{used}");
     let status = client.get("/api/admin/status?from=leader").await?.expect(200)?;
     ensure!(voters(&status) == [2, 3, 4], "{status}");
+
     cluster.passed();
     Ok(())
 }
@@ -68,8 +75,10 @@ async fn an_operator_changes_the_voters() -> Result<()> {
     let [a, b] = cluster.others(leader)[..] else { anyhow::bail!("there are not three") };
     let on_a = Cli::of(&cluster, a)?;
     let on_b = Cli::of(&cluster, b)?;
+
     let table = on_a.run("operator raft list-peers").await?;
     ensure!(table.contains("leader") && table.contains("TRAILS LEADER BY"), "{table}");
+
     let output = on_b.run(&format!("operator raft transfer-leadership {a}")).await?;
     ensure!(output.contains(&format!("replica {a} leads")), "{output}");
     ensure!(peers(&on_b).await?["leader"] == a);
@@ -78,9 +87,11 @@ async fn an_operator_changes_the_voters() -> Result<()> {
     let asked = on_a.fails(&demote, 2).await?;
     ensure!(asked.contains("voters 3 -> 2") && asked.contains("--yes"), "{asked}");
     ensure!(voters(&peers(&on_a).await?).len() == 3, "nothing was agreed to");
+
     on_a.run(&format!("{demote} --yes")).await?;
     ensure!(voters(&peers(&on_a).await?).len() == 2);
     cluster.admin(b)?.create_config_map("through-a-learner").await?;
+
     on_b.run(&format!("operator raft promote {b}")).await?;
     ensure!(voters(&peers(&on_a).await?).len() == 3);
 
@@ -90,17 +101,20 @@ async fn an_operator_changes_the_voters() -> Result<()> {
         Ok(())
     })
     .await?;
+
     let refusal = on_a.fails(&format!("operator raft remove {leader} --yes"), 5).await?;
     ensure!(
         refusal.contains("1 of 2 voters would be reachable") && refusal.contains(&format!("remove {b}")),
         "{refusal}"
     );
+
     for _ in 0..2 {
         on_a.run(&format!("operator raft remove {b} --yes")).await?;
     }
     ensure!(voters(&peers(&on_a).await?).len() == 2);
     let unknown = on_a.fails("operator raft remove 77 --yes", 3).await?;
     ensure!(unknown.contains("no replica 77"), "{unknown}");
+
     cluster.admin(a)?.create_config_map("after").await?;
     cluster.passed();
     Ok(())
@@ -127,14 +141,17 @@ async fn a_used_directory_cannot_join_another_control_plane() -> Result<()> {
     let joined = Standalone::join(&cluster, "joined", &token)?;
     let client = joined.admin(&cluster)?;
     client.wait_for("/readyz", 200).await?;
+
     std::fs::remove_file(&token)?;
     let _joined = joined.restart(&flags)?;
     client.wait_for("/readyz", 200).await.context("with the flags that it joined with")?;
+
     until("it votes", || async {
         ensure!(voters(&peers(&cli).await?) == [1, 2]);
         Ok(())
     })
     .await?;
+
     cluster.passed();
     Ok(())
 }
@@ -151,6 +168,7 @@ async fn a_removed_replica_reports_it() -> Result<()> {
         Ok(())
     })
     .await?;
+
     cli.run("operator raft remove 2 --yes").await?;
     let client = joined.admin(&cluster)?;
     let reports_it = |status: &Value| {
@@ -160,8 +178,10 @@ async fn a_removed_replica_reports_it() -> Result<()> {
     client.wait_until("the replica reports it", "/api/admin/status?from=leader", reports_it).await?;
     let output = joined.process.output()?;
     ensure!(output.contains("this replica was removed from the control plane"), "{output}");
+
     let _again = joined.restart(&[])?;
     client.wait_until("the replica reports it again", "/api/admin/status?from=leader", reports_it).await?;
+
     cluster.passed();
     Ok(())
 }
@@ -172,14 +192,15 @@ async fn a_replica_runs_without_its_log_file() -> Result<()> {
     let directory = tempfile::tempdir()?;
     std::os::unix::fs::symlink("/dev/full", directory.path().join("lone.log"))?;
     let lone = Standalone::start(directory.path().join("lone"), &[])?;
+
     lone.wait_ready().await?;
     ensure!(lone.process.is_alive(), "it has ended");
     // The admin key could not be printed, so it stays in its file.
     until("the key is kept", || async { Ok(std::fs::metadata(lone.data_dir.join("admin.key")).map(drop)?) }).await
 }
 
-/// A replica joins with an address at which nobody reaches it. The status and its own log say what to do, also after a
-/// restart with the right one, and the next replica joins meanwhile.
+/// A replica joins with a peer address at which it cannot be reached. The status and its own log say what to do, even
+/// after a restart with the right address, and the next replica joins meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_peer_address_is_reported() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
@@ -189,6 +210,7 @@ async fn a_wrong_peer_address_is_reported() -> Result<()> {
     let flags = ["--join", &cluster.replica(1)?.api, "--token-file", &token, "--peer-advertise", &wrong];
     let unreached = Standalone::start(cluster.directory().join("wrong"), &flags)?;
     unreached.process.wait_for_output("as replica 2").await?;
+
     let _next = Standalone::join(&cluster, "next", &token)?;
     until("the next one votes, and the status names the other", || async {
         let status = peers(&cli).await?;
@@ -198,10 +220,13 @@ async fn a_wrong_peer_address_is_reported() -> Result<()> {
     })
     .await?;
     unreached.process.wait_for_output(&format!("waiting for the leader to connect to {wrong}")).await?;
+
     let again = unreached.restart(&[])?;
     again.process.wait_for_output(&format!("other replicas dial {wrong}, not {}", again.peer)).await?;
+
     cli.run("operator raft remove 2 --yes").await?;
     ensure!(!peers(&cli).await?["alarms"].to_string().contains("replica 2"), "the alarm stays");
+
     cluster.passed();
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The metrics of replicas and agents, as Prometheus and its tools see them.
+//! Tests the metrics of replicas and agents, as Prometheus and its tools see them, and that they match the manual, the
+//! alert rules and the dashboard.
 
 mod alerts;
 mod memory;
@@ -30,7 +31,7 @@ fn read_page(name: &str) -> Result<String> {
     Ok(std::fs::read_to_string(format!("{ROOT}/{name}"))?)
 }
 
-/// The first group of each match. There has to be one.
+/// Returns the first group of each match. Fails if nothing matches.
 fn find_all(pattern: &str, text: &str) -> Result<BTreeSet<String>> {
     let found: BTreeSet<String> = Regex::new(pattern)?.captures_iter(text).map(|groups| groups[1].to_owned()).collect();
     ensure!(!found.is_empty(), "nothing matches {pattern}");
@@ -62,6 +63,7 @@ async fn replicas_count_what_happens_under_the_names_of_the_manual() -> Result<(
     cluster.wait_for_features().await?;
     let admin = cluster.admin(1)?;
     let cli = Cli::of(&cluster, 1)?;
+
     cli.run("tenant budget set default --pods 2").await?;
     cli.run("operator snapshot take").await?;
     let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "a", "image": "a"}]}});
@@ -70,16 +72,19 @@ async fn replicas_count_what_happens_under_the_names_of_the_manual() -> Result<(
     admin.get(PODS).await?.expect(200)?;
     admin.get(&format!("{PODS}/a/made-up")).await?.expect(404)?;
     admin.get("/apis/made-up/v1/made-up").await?.expect(404)?;
+
     let stranger = admin.with(Credential::Bearer("made-up".into()));
     stranger.get(PODS).await?.expect(401)?;
     stranger.get("/metrics/slis").await?.expect(401)?;
+
     let create_tenant = async |number| {
         let tenant = json!({"name": format!("made-up-{number}")});
         until("it is created", || async { admin.post("/api/admin/tenants", &tenant).await?.expect(201) }).await
     };
     futures::future::try_join_all((0..101).map(create_tenant)).await?;
     let watch = admin.request(Method::GET, "/api/v1/pods?watch=true").send().await?;
-    // The first two are as kube-apiserver writes them.
+
+    // The first two lines are exactly as kube-apiserver writes them.
     let lines = [
         r#"apiserver_request_total{code="201",component="apiserver",dry_run="All",group="",resource="configmaps",scope="resource",subresource="",verb="POST",version="v1"} 1"#,
         r#"apiserver_longrunning_requests{component="apiserver",group="",resource="pods",scope="cluster",subresource="",verb="WATCH",version="v1"} 1"#,
@@ -95,11 +100,12 @@ async fn replicas_count_what_happens_under_the_names_of_the_manual() -> Result<(
     let scraped = wait_for_lines(&admin, "/metrics", &lines).await?;
     ensure!(!scraped.contains("made-up"), "a client has chosen a label");
     ensure!(find_all(r#"tenant="(.*?)""#, &scraped)?.len() == 100);
+
     let slis =
         wait_for_lines(&admin, "/metrics/slis", &[r#"kubernetes_healthcheck{name="leader",type="readyz"} 1"#]).await?;
     prometheus::lint_metrics(cluster.directory(), &(scraped + &slis)).await?;
 
-    // Only the leader has some of them.
+    // Some metrics are served only by the leader, so all replicas are scraped.
     let scrape_all = async || {
         let mut all = String::new();
         for id in cluster.ids() {
@@ -125,15 +131,17 @@ async fn replicas_count_what_happens_under_the_names_of_the_manual() -> Result<(
         Ok(())
     })
     .await?;
+
     cluster.passed();
     Ok(())
 }
 
-/// The reference has exactly the metrics and kinds of alarms that are served, and rules and dashboard use no others.
+/// Checks that the reference pages have exactly the metrics and kinds of alarms that are served, and that the alert
+/// rules and the dashboard use no other metrics.
 fn check_names(scraped: &str) -> Result<()> {
     let reference = read_page(REFERENCE)?;
     let mut documented = find_all(r"(?m)^\| `(\w+ (?:gauge|counter|histogram)) ", &reference.replace("` | ", " "))?;
-    // These need ten minutes, and a service to log in with. A unit test has them.
+    // These two metrics need ten minutes and a login service respectively. A unit test covers them.
     documented.retain(|name| !name.starts_with("quiltd_scan_last_pass") && !name.starts_with("quiltd_login_service"));
     let served = find_all("# TYPE (.*)", scraped)?;
     ensure!(served == documented, "{:?}", served.symmetric_difference(&documented).collect::<Vec<_>>());
@@ -169,6 +177,7 @@ fn each_alert_has_its_runbook_in_the_manual() -> Result<()> {
 async fn the_page_sets_up_prometheus() -> Result<()> {
     let text = read_page(MANUAL)?.replace("/usr/share/quiltd", &format!("{ROOT}/src/quiltd/monitoring"));
     let mut page = pages::read(MANUAL, &text.replace(": 15s", ": 2s")).0;
+
     let promtool = prometheus::command("promtool")?.join(" ");
     let prometheus = prometheus::command("prometheus")?.join(" ");
     let address = free_address(1)?;
@@ -180,6 +189,7 @@ async fn the_page_sets_up_prometheus() -> Result<()> {
         until curl -s 'http://{address}/api/v1/query?query=sum(up)' | grep ",\"$targets\"]"; do kill -0 $!; sleep 0.2; done )
         "#
     );
+
     page.blocks.insert(0, Block { line: 1, text: format!("promtool() {{ {promtool} \"$@\"; }}\n"), output: None });
     page.blocks.push(Block { line: 1, text: scrape, output: None });
     reader::follow(&page).await.map(drop)

@@ -1,4 +1,5 @@
-//! No tenant can stop another, on any route.
+//! Tests that no tenant can stop another tenant on any route of the API. *Offenders* are tenants that overload the
+//! routes while a quiet tenant works.
 
 use anyhow::Result;
 use cluster_tests::neighbours::{self, Plan};

@@ -1,5 +1,5 @@
-//! Clients that know one address survive the loss of its replica: the command line, agents, and kubectl and Helm through
-//! `quiltd proxy`. Agents also survive that the control plane returns from a backup.
+//! Tests that clients that know one address survive the loss of its replica: the command line, agents, and kubectl and
+//! Helm through `quiltd proxy`. It also tests that agents survive a restore of the control plane from a backup.
 
 use std::env::{join_paths, split_paths, var_os};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -17,11 +17,11 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-/// An operator with a home of their own, who knows one address. The file `config` there is the kubeconfig.
+/// An operator with a home directory of their own, who knows one address. The file `config` there is the kubeconfig.
 struct User {
     home: PathBuf,
     address: String,
-    /// Has `ca.crt` and `admin.key`.
+    /// The directory with `ca.crt` and `admin.key`.
     keys: PathBuf,
 }
 
@@ -29,6 +29,7 @@ impl User {
     fn new(cluster: &Cluster, home: &str, address: &str) -> Result<Self> {
         let home = cluster.directory().join(home);
         let keys = Path::new(&cluster.manifest().ca).with_file_name("");
+
         std::fs::create_dir_all(home.join("bin"))?;
         std::os::unix::fs::symlink(binary::quiltd()?, home.join("bin/quiltd"))?;
         let kubectl = binary::kubectl()?;
@@ -38,13 +39,14 @@ impl User {
         Ok(Self { home, address: address.to_owned(), keys })
     }
 
-    fn of(cluster: &Cluster) -> Result<Self> {
+    fn of_first_replica(cluster: &Cluster) -> Result<Self> {
         Self::new(cluster, "home", &cluster.replica(1)?.api)
     }
 
     fn command(&self, script: &str) -> Result<Command> {
         let path = var_os("PATH").unwrap_or_default();
         let path = join_paths([self.home.join("bin")].into_iter().chain(split_paths(&path)))?;
+
         let mut command = Command::new("bash");
         command.args(["-euo", "pipefail", "-c", script]).current_dir(&self.home).env_clear();
         command.env("PATH", path).env("HOME", &self.home).env("KUBECONFIG", self.home.join("config"));
@@ -53,7 +55,7 @@ impl User {
         Ok(command)
     }
 
-    /// Standard output and standard error of a script that must succeed.
+    /// Runs a script that must succeed, and returns its standard output and standard error.
     async fn run(&self, script: &str) -> Result<String> {
         let output = timeout(LIMIT, self.command(script)?.output()).await.with_context(|| script.to_owned())??;
         let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
@@ -81,7 +83,7 @@ impl User {
         Ok((proxy, Client::new(&url, &read("ca.crt")?, Credential::Bearer(read("admin.key")?.trim().to_owned()))?))
     }
 
-    /// The address of the server in a kubeconfig.
+    /// Returns the address of the server in a kubeconfig.
     async fn server(&self, kubeconfig: &str) -> Result<SocketAddr> {
         let server =
             format!("kubectl --kubeconfig {kubeconfig} config view -o jsonpath={{.clusters[0].cluster.server}}");
@@ -93,7 +95,7 @@ impl User {
 enum Fault {
     Killed,
     Stopped,
-    /// From the other replicas. Clients still reach it.
+    /// The replica is cut off from the other replicas, but clients still reach it.
     CutOff,
 }
 
@@ -130,35 +132,42 @@ async fn wait_until_all_are_announced(cluster: &Cluster, id: u16) -> Result<()> 
     .await
 }
 
-/// Every client is given only the replica that then fails.
+/// Gives every kind of client only the address of `victim`, makes that replica fail, and checks that all clients go on.
 async fn survive(cluster: &mut Cluster, fault: Fault, victim: u16, route: &str) -> Result<()> {
     let advertised = format!("{}:6443", route.rsplit_once(':').context("a port")?.0);
     let clients = var_os("QUILTD_CLIENTS")
         .context("this test needs Helm: set QUILTD_CLIENTS to what `cargo xtask clients` prints")?;
     let helm = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/helm_release.py");
     let helm = format!("'{}/python/bin/python' '{}'", clients.display(), helm.display());
+
     let name = format!("{fault:?}").to_lowercase();
     let user = User::new(cluster, &name, &advertised)?;
     wait_until_all_are_announced(cluster, victim).await?;
+
     std::fs::write(user.home.join("api.key"), &cluster.manifest().api_key)?;
     user.run("quiltd cluster join-token default --token-file api.key -o jsonpath={.join_token} > join.token").await?;
     user.run("quiltd kubeconfig --failover --idle-timeout 5s > config").await?;
-    // With another address of the replica it has its own proxy. It is first used in a new home, after the failure.
+    // This kubeconfig has another address of the replica, and so a proxy of its own. It is first used after the
+    // failure, in a new home directory.
     user.run(&format!("quiltd kubeconfig --failover --idle-timeout 5s --user jane --address {route} > jane")).await?;
+
     let _agent = user.start(&format!(
         "quiltd agent --server $QUILTD_ADDRESS --cluster default --join-token-file join.token --ca $QUILTD_CA \
          --name {name} --data-dir agent --runtime simulated --address 127.0.0.1 2>agent.log"
     ))?;
+
     let (proxy, through_proxy) = user.start_proxy().await?;
     user.run(&format!("kubectl wait --for=create node/{name} --timeout=90s")).await?;
     let mut watch =
         through_proxy.request(Method::GET, "/api/v1/namespaces?watch=1").send().await?.error_for_status()?;
 
     fault.begin(cluster, victim).await?;
+
     let kubectl = async {
         user.run(&format!("kubectl create configmap {name}")).await?;
         user.expect("HOME=$HOME/other kubectl --kubeconfig jane auth whoami", "jane").await
     };
+
     let command_line = async {
         user.run(&format!("quiltd tenant create {name}")).await?;
         user.expect("quiltd node list --token-file api.key", &name).await?;
@@ -169,6 +178,7 @@ async fn survive(cluster: &mut Cluster, fault: Fault, victim: u16, route: &str) 
         let code = if matches!(fault, Fault::Stopped) { "exit code 6" } else { "exit code 4" };
         user.expect("quiltd tenant list --no-discovery --timeout 2s || echo exit code $?", code).await
     };
+
     let proxied = async {
         timeout(LIMIT, async { while let Ok(Some(_)) = watch.chunk().await {} }).await.context("the watch goes on")?;
         let path = "/api/v1/namespaces/default";
@@ -177,9 +187,11 @@ async fn survive(cluster: &mut Cluster, fault: Fault, victim: u16, route: &str) 
         let (_proxy, through_next) = user.start_proxy().await?;
         through_next.get(path).await?.expect(200).context("a restarted proxy knows the replicas")
     };
+
     // Helm waits for Pods, which run only if the agent works: the nodes of earlier rounds are gone.
     let helm = format!("{helm} shop-{name}");
     tokio::try_join!(kubectl, command_line, proxied, user.expect(&helm, "done"))?;
+
     user.expect("grep WARN agent.log", "the replica is unavailable").await?;
     user.run(&format!("kubectl delete node {name}")).await?;
     fault.end(cluster, victim).await
@@ -204,17 +216,19 @@ async fn clients_survive_the_loss_of_their_replica() -> Result<()> {
         let from = Dialling::From(Place::Client(0));
         cluster.network().proxy(advertised, from, Place::Replica(*id), route).await?;
     }
+
     for (fault, (victim, url)) in [Fault::Killed, Fault::Stopped, Fault::CutOff].into_iter().zip(&routes) {
         Box::pin(survive(&mut cluster, fault, *victim, url)).await.with_context(|| format!("{fault:?}"))?;
     }
+
     cluster.passed();
     Ok(())
 }
 
-/// A plugin such as kubelogin.
+/// A credential plugin like kubelogin, which prints the token in the file that it is given.
 const PLUGIN: &str = r#"printf '{"apiVersion":"client.authentication.k8s.io/v1","kind":"ExecCredential","status":{"token":"%s"}}' "$(cat "$1")""#;
 
-/// The environment of the proxy that was started for a server.
+/// Returns the environment of the running `quiltd proxy` that listens at this address.
 fn proxy_environment(server: SocketAddr) -> Result<Vec<u8>> {
     let argument = format!("\0--listen={server}\0");
     let mut processes = std::fs::read_dir("/proc")?.flatten().map(|process| process.path());
@@ -229,7 +243,7 @@ fn proxy_environment(server: SocketAddr) -> Result<Vec<u8>> {
 #[ignore = "needs kubectl"]
 async fn a_kubeconfig_starts_its_proxy() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
-    let user = User::of(&cluster)?;
+    let user = User::of_first_replica(&cluster)?;
     std::fs::write(user.home.join("plugin"), PLUGIN)?;
     user.run(
         "quiltd tenant create acme -o jsonpath={.api_key} > acme.key
@@ -242,6 +256,7 @@ async fn a_kubeconfig_starts_its_proxy() -> Result<()> {
          quiltd kubeconfig -- sh plugin $QUILTD_TOKEN_FILE > direct",
     )
     .await?;
+
     let server = user.server("config").await?;
     let whoami = ["config", "tenant", "certificate", "login", "direct"]
         .map(|file| format!("kubectl --kubeconfig {file} auth whoami"));
@@ -253,6 +268,7 @@ async fn a_kubeconfig_starts_its_proxy() -> Result<()> {
     let mut events = BufReader::new(watch.stdout.take().context("it is piped")?).lines();
     timeout(LIMIT, events.next_line()).await??;
     ensure!(proxy_environment(server)?.is_empty(), "the proxy has an environment");
+
     // This watch ends after more than the idle timeout, and does not use the proxy.
     cluster.admin(1)?.get("/api/v1/secrets?watch=1&timeoutSeconds=3").await?;
     user.run("kubectl --kubeconfig direct create configmap late").await?;
@@ -262,14 +278,17 @@ async fn a_kubeconfig_starts_its_proxy() -> Result<()> {
         "quiltd kubeconfig --failover --address ${{QUILTD_ADDRESS/127.0.0.1/localhost}} --listen {server} > other; kubectl --kubeconfig other get pods || true"
     );
     user.expect(&other, &format!("{server} is in use by the proxy of another kubeconfig")).await?;
+
     drop(watch);
     let taken = until("the end of the proxy", || async { Ok(TcpListener::bind(server)?) }).await?;
     let closer =
         std::thread::spawn(move || taken.incoming().flatten().find(|stream| stream.peek(&mut [0]).ok() == Some(0)));
     user.expect("kubectl get --raw /version || true", "is in use by another program\nhint: change the port").await?;
+
     user.run("quiltd kubeconfig --failover --idle-timeout 2s > config; kubectl get namespaces").await?;
     drop(TcpStream::connect(server)?);
     ensure!(closer.join().is_ok());
+
     cluster.passed();
     Ok(())
 }
@@ -280,7 +299,7 @@ async fn a_kubeconfig_starts_its_proxy() -> Result<()> {
 #[ignore = "needs kubectl"]
 async fn agents_report_anew_after_a_restore() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
-    let user = User::of(&cluster)?;
+    let user = User::of_first_replica(&cluster)?;
     user.run(
         r#"quiltd kubeconfig > config
         for job in kept deleted; do
@@ -293,15 +312,18 @@ async fn agents_report_anew_after_a_restore() -> Result<()> {
         kubectl delete job deleted --cascade=foreground"#,
     )
     .await?;
+
     cluster.kill(1).await?;
     let dir = cluster.flag(1, "data-dir")?;
     let members = cluster.flag(1, "initial-cluster")?;
     let place = format!("--id 1 --data-dir={dir} --initial-cluster={members}");
     user.run(&format!("quiltd operator snapshot restore backup --yes {place}")).await?;
     cluster.recover(&[1]).await?;
+
     user.run("kubectl wait job/kept job/deleted --for condition=Complete --timeout=90s").await?;
     let runs = user.run("sort runs").await?;
     ensure!(runs == "deleted\nkept", "{runs}");
+
     cluster.passed();
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! An operator written with kube-rs. Its kind is derived from Rust types, it uses a finalizer to clean up, and one of
-//! its two instances leads.
+//! Tests a Kubernetes operator that is written with kube-rs. Its custom kind is derived from Rust types, it uses a
+//! finalizer to clean up, and its two instances elect a leader with a Lease.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -51,9 +51,11 @@ struct Instance {
     cleaned_up: Arc<AtomicUsize>,
 }
 
+/// Reconciles a site: applies its ConfigMap and status, or counts its cleanup.
 async fn publish(site: Arc<Site>, instance: Arc<Instance>) -> Result<Action, finalizer::Error<kube::Error>> {
     let sites: Api<Site> = Api::default_namespaced(instance.client.clone());
     let pages: Api<ConfigMap> = Api::default_namespaced(instance.client.clone());
+
     finalizer(&sites, FINALIZER, site, |event| async {
         match event {
             Event::Apply(site) => {
@@ -66,6 +68,7 @@ async fn publish(site: Arc<Site>, instance: Arc<Instance>) -> Result<Action, fin
                 });
                 let apply = PatchParams::apply("site-operator").force();
                 pages.patch(&name, &apply, &Patch::Apply(page)).await?;
+
                 let status = json!({"status": {"published_by": instance.name}});
                 sites.patch_status(&name, &PatchParams::default(), &Patch::Merge(status)).await?;
             }
@@ -78,8 +81,9 @@ async fn publish(site: Arc<Site>, instance: Arc<Instance>) -> Result<Action, fin
     .await
 }
 
-/// Takes or renews the Lease. If another instance writes first, there is a conflict, so only one succeeds.
-async fn leads(instance: &Instance) -> Result<bool, kube::Error> {
+/// Takes or renews the Lease, and returns whether this instance holds it. If another instance writes first, there is a
+/// conflict, so only one succeeds.
+async fn try_to_lead(instance: &Instance) -> Result<bool, kube::Error> {
     let leases: Api<Lease> = Api::default_namespaced(instance.client.clone());
     let now = Timestamp::now();
     let spec = LeaseSpec {
@@ -88,6 +92,7 @@ async fn leads(instance: &Instance) -> Result<bool, kube::Error> {
         renew_time: Some(MicroTime(now)),
         ..LeaseSpec::default()
     };
+
     let written = match leases.get_opt(LEASE).await? {
         None => {
             let mut lease = Lease { spec: Some(spec), ..Lease::default() };
@@ -103,10 +108,12 @@ async fn leads(instance: &Instance) -> Result<bool, kube::Error> {
             if held {
                 return Ok(false);
             }
+
             lease.spec = Some(spec);
             leases.replace(LEASE, &PostParams::default(), &lease).await
         }
     };
+
     match written {
         Ok(_) => Ok(true),
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(false),
@@ -114,23 +121,26 @@ async fn leads(instance: &Instance) -> Result<bool, kube::Error> {
     }
 }
 
-/// Waits until it leads, then reconciles until it is aborted.
+/// Waits until the instance leads, then reconciles until it loses the Lease or is aborted.
 async fn operate(instance: Arc<Instance>) {
-    while !matches!(leads(&instance).await, Ok(true)) {
+    while !matches!(try_to_lead(&instance).await, Ok(true)) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     let renewing = Arc::clone(&instance);
     let renew = async move {
-        while matches!(leads(&renewing).await, Ok(true)) {
+        while matches!(try_to_lead(&renewing).await, Ok(true)) {
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
     };
+
     let sites: Api<Site> = Api::default_namespaced(instance.client.clone());
     let retry =
         |_: Arc<Site>, _: &finalizer::Error<kube::Error>, _: Arc<Instance>| Action::requeue(Duration::from_millis(200));
     let reconcile = Controller::new(sites, watcher::Config::default())
         .run(publish, retry, Arc::clone(&instance))
         .for_each(|_| std::future::ready(()));
+
     tokio::select! {
         () = renew => {}
         () = reconcile => {}
@@ -167,12 +177,13 @@ async fn an_operator_in_rust() -> Result<()> {
             Ok(())
         }
     };
+
     sites
         .create(&PostParams::default(), &Site::new("home", SiteSpec { title: "Hello".into(), pages: Some(2) }))
         .await?;
     until("the first instance publishes", published_by("home", "first")).await?;
 
-    // The second one takes over when the first has died.
+    // The second instance takes over when the first has died.
     let second = start("second");
     first.abort();
     sites.create(&PostParams::default(), &Site::new("news", SiteSpec { title: "News".into(), pages: None })).await?;
@@ -192,6 +203,7 @@ async fn an_operator_in_rust() -> Result<()> {
     })
     .await?;
     ensure!(cleaned_up.load(Ordering::SeqCst) == 1, "cleaned up {} times", cleaned_up.load(Ordering::SeqCst));
+
     second.abort();
     cluster.passed();
     Ok(())

@@ -1,5 +1,6 @@
-//! The oracle on a real cluster: clients of all kinds use three replicas while the leader is killed, and the oracle
-//! checks all promises afterwards. The checked items are counted, since a verdict over nothing proves nothing.
+//! Tests a real cluster with the *oracle*, which checks a recorded history of requests against the API's consistency
+//! promises. Clients of all kinds use three replicas while the leader is killed. The checked items are counted, since a
+//! verdict over an empty history would prove nothing.
 
 use std::time::{Duration, Instant};
 
@@ -21,12 +22,14 @@ async fn promises_are_kept_through_a_leader_kill() -> Result<()> {
     let load = workload::start(Targets::direct(&cluster), mix, 20).await?;
     tokio::time::sleep(HALF).await;
     ensure!(load.rate() > 5.0, "the load is {}/s before the fault: {:?}", load.rate(), load.latency());
+
     let leader = cluster.leader().await?;
     let killed_at = Instant::now();
     cluster.kill(leader).await?;
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.recover(&[leader]).await?;
     tokio::time::sleep(HALF.saturating_sub(killed_at.elapsed())).await;
+
     let ended = load.ended();
     let history = load.stop().await;
     let verdict = oracle::check(&history);
@@ -36,6 +39,7 @@ async fn promises_are_kept_through_a_leader_kill() -> Result<()> {
     history::save(&history, &file)?;
     ensure!(verdict.passed(), "promises were broken; the history is {}\n{verdict}", file.display());
     ensure!(oracle::check(&history::load(&file)?) == verdict, "the loaded history gives another verdict");
+
     let counts = &verdict.counts;
     ensure!(ended.shed == 0, "steps were left out: {ended:?}");
     for (what, seen, least) in [
@@ -52,6 +56,7 @@ async fn promises_are_kept_through_a_leader_kill() -> Result<()> {
     ] {
         ensure!(seen >= least, "only {seen} {what} were checked, not {least}: {counts:#?}");
     }
+
     cluster.passed();
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! What `cargo xtask dist` makes. These tests pack a script that calls the `quiltd` under test, which takes seconds.
-//! Those in `on_hosts` and `emulated` use the real packages.
+//! Tests the packages that `cargo xtask dist` makes. The tests in this file pack a small script that calls the `quiltd`
+//! under test, so that packing takes only seconds. The tests in `on_hosts` and `emulated` use the real packages.
 
 mod emulated;
 mod install_script;
@@ -24,6 +24,7 @@ fn expect_output(directory: &Path, script: &str, expected: &str) -> Result<()> {
         .env("QUILTD_BIN", binary::quiltd()?.canonicalize()?)
         .stdin(Stdio::null())
         .output()?;
+
     let status = output.status;
     let printed = String::from_utf8_lossy(&output.stdout);
     let is_expected = status.success() && pages::matches_output(expected, &printed);
@@ -31,7 +32,7 @@ fn expect_output(directory: &Path, script: &str, expected: &str) -> Result<()> {
     Ok(())
 }
 
-/// The page from where the packages exist.
+/// Returns the page about installation without its first block, which builds the packages.
 fn read_install_page() -> Result<Page> {
     let mut page = pages::load("docs/start/install.md")?;
     ensure!(page.blocks.remove(0).text == "cargo xtask dist\n");
@@ -43,6 +44,7 @@ fn read_install_page() -> Result<Page> {
 fn the_packages_are_complete_and_reproducible() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let expect = |script: &str, expected: &str| expect_output(directory.path(), script, expected);
+
     expect(
         r#"printf '#!/bin/sh\nexec env -u QUILTD_BIN "%s" "$@"\n' "$QUILTD_BIN" > program; chmod +x program
         echo 'echo chaos' > chaos
@@ -62,26 +64,32 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
         cluster-tests-….tar.gz: OK
         6",
     )?;
+
     expect(
         "tar -xzf again/cluster-tests-*.tar.gz; cluster-tests/chaos
         grep -E '^(reqwest|rocksdb) v.*:' cluster-tests/THIRD-PARTY
         QUILTD_ROOT=$PWD/beside sh again/install.sh; cmp program beside/usr/local/bin/quiltd",
         "chaos\nreqwest v…\ninstalled quiltd …",
     )?;
+
     let page = read_install_page()?;
     // The page on releasing makes a key, and verifies with it.
     let releasing = pages::read("releasing.md", include_str!("../../../docs/extend/releasing.md")).0;
     let block = |words: &str| releasing.blocks.iter().find(|block| block.text.contains(words)).context("no such block");
     expect(&block("genpkey")?.text, "")?;
+
     let pack = r#"env -C "$SOURCES" "${QUILTD_BIN%/*}/xtask" dist --binary "$PWD/program" --out "$PWD/target/dist""#;
     expect(&format!("{pack} --arch armv7 || echo $?"), "error: … expected amd64 or arm64\n…\n2")?;
     expect(&format!("{pack} --arch amd64,arm64 || echo $?"), "--test and --binary take only one --arch\n1")?;
     expect(&format!("{pack} --signing-key $PWD/release.pub || echo $?"), "--signing-key: cannot sign with …\n…\n1")?;
+
     expect(&format!("{pack} --signing-key $PWD/release.key"), "…\n…/SHA256SUMS.sig")?;
     let verify = block("-verify")?;
     expect(&verify.text, verify.output.as_deref().unwrap_or_default())?;
+
     let install = page.blocks.first().context("the page installs nothing")?;
     expect(&install.text, install.output.as_deref().unwrap_or_default())?;
+
     expect("dpkg-deb --extract target/dist/*.deb deb", "")?;
     for (root, prefix, units) in [("root", "/usr/local", "share/quiltd"), ("deb", "/usr", "lib/systemd/system")] {
         expect(
@@ -105,6 +113,7 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
             ),
         )?;
     }
+
     expect(
         r#"tar -xf target/dist/*.oci.tar; cd blobs/sha256
         for blob in *; do echo "$blob  $blob"; done | sha256sum --check --quiet
@@ -146,8 +155,9 @@ fn the_chaos_tests_run_without_a_clone() -> Result<()> {
     )
 }
 
-/// `cargo install --git` does not read that file, and would build another program. The wrapper changes only tests, and
-/// without the last variable `librocksdb-sys` compiles the same RocksDB itself.
+/// `cargo install --git` does not read `.cargo/config.toml`, so build settings there would give it another program. The
+/// settings that remain are harmless: the wrapper changes only tests, and without `ROCKSDB_LIB_DIR` `librocksdb-sys`
+/// compiles the same RocksDB itself.
 #[test]
 fn the_configuration_of_cargo_has_no_build_settings() -> Result<()> {
     expect_output(

@@ -1,4 +1,5 @@
-//! Nodes that join, drain, fall silent and leave, and where placements are meanwhile. Their agents are these tests.
+//! Tests where the Quilt API puts *placements* (the replicas of a workload) while nodes join, drain, fall silent and
+//! leave. The tests themselves send the requests of the nodes' agents.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use cluster_tests::wait::until;
 use serde_json::{Value, json};
 
 /// Creates a workload. Returns its two placements.
-async fn run(tenant: &Tenant) -> Result<Vec<Value>> {
+async fn create_workload(tenant: &Tenant) -> Result<Vec<Value>> {
     tenant.run("web", 2).await?;
     until("two placements", || async {
         let placements = tenant.list("placements").await?;
@@ -44,10 +45,12 @@ fn are_pending(placements: &[Value]) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn placements_wait_for_a_node() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
-    // These nodes send a single heartbeat.
+    // These nodes send a single heartbeat, so they need a long timeout.
     let tenant = Tenant::create(cluster.tenants(&[1])?, &json!({"node_timeout_secs": 3600})).await?;
-    let before = run(&tenant).await?;
+
+    let before = create_workload(&tenant).await?;
     ensure!(are_pending(&before), "{before:?}");
+
     let first = tenant.register("first").await?;
     ensure!(are_pending(&tenant.list("placements").await?), "a node without a heartbeat got placements");
     first.beat().await?;
@@ -57,6 +60,7 @@ async fn placements_wait_for_a_node() -> Result<()> {
     tenant.post("/reconcile", &json!({}), 200).await?;
     first.beat().await?;
     wait_until_moved(&tenant, &before, &first).await.context("there is no other node")?;
+
     let second = tenant.register("second").await?;
     second.beat().await?;
     wait_until_moved(&tenant, &before, &second).await.context("the second node is ready")?;
@@ -80,7 +84,7 @@ async fn placements_wait_for_a_node() -> Result<()> {
     let deleted = names().await?.pop().context("a Pod")?;
     tenant.next().delete(&format!("{pods}/{deleted}")).await?.expect(200)?;
     until("another Pod is in its place", || async {
-        // An agent stops the Pods that its list lacks.
+        // A poll of the node's placements confirms that it has stopped the Pods that the list lacks.
         first.assigned().await?;
         let names = names().await?;
         ensure!(names.len() == 2 && !names.contains(&deleted), "{names:?}");
@@ -88,6 +92,7 @@ async fn placements_wait_for_a_node() -> Result<()> {
     })
     .await?;
     wait_until_moved(&tenant, &before, &first).await.context("a Pod was deleted")?;
+
     cluster.passed();
     Ok(())
 }
@@ -99,10 +104,12 @@ async fn a_silent_node_loses_its_placements() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     let tenant =
         Tenant::create(cluster.tenants(&[1])?, &json!({"node_timeout_secs": 5, "placement_grace_secs": 0})).await?;
+
     let silent = tenant.register("silent").await?;
     silent.beat().await?;
-    let before = run(&tenant).await?;
+    let before = create_workload(&tenant).await?;
     wait_until_moved(&tenant, &before, &silent).await?;
+
     let live = tenant.register("live").await?;
     until("the placements have moved", || async {
         live.beat().await?;
@@ -113,6 +120,7 @@ async fn a_silent_node_loses_its_placements() -> Result<()> {
     })
     .await?;
     ensure!(silent.state().await? == "not_ready", "they left a ready node");
+
     silent.beat().await?;
     ensure!(silent.state().await? == "ready", "one heartbeat is enough");
     ensure!(silent.assigned().await?.is_empty() && silent.report(&ids(&before)[0]).await? == 404, "it keeps some");
@@ -124,6 +132,7 @@ async fn a_silent_node_loses_its_placements() -> Result<()> {
     let body = json!({"cluster_id": tenant.id, "application": "shop", "manifest": manifest.to_string()});
     let applied = tenant.next().post("/api/k8s/apply", &body).await?.expect(202)?;
     ensure!(applied["status"] == "succeeded", "{applied}");
+
     let workloads = tenant.list("workloads").await?;
     let shop = workloads.iter().find(|workload| workload["source"]["name"] == "shop").context("it is a workload")?;
     until("the agents have the placements of the Deployment", || async {
@@ -136,6 +145,7 @@ async fn a_silent_node_loses_its_placements() -> Result<()> {
         Ok(())
     })
     .await?;
+
     cluster.passed();
     Ok(())
 }
@@ -148,6 +158,7 @@ async fn a_token_admits_seven_nodes_while_the_leader_dies() -> Result<()> {
     let leader = cluster.leader().await?;
     let tenant = Tenant::create(cluster.tenants(&cluster.others(leader))?, &json!({})).await?;
     let token = tenant.create_join_token(&json!({"max_uses": 7})).await?;
+
     let joining = (0..50).map(|number| {
         let client = tenant.next().with(token.clone());
         let path = tenant.register_path();
@@ -155,6 +166,7 @@ async fn a_token_admits_seven_nodes_while_the_leader_dies() -> Result<()> {
     });
     let (answers, killed) = tokio::join!(futures::future::try_join_all(joining), cluster.kill(leader));
     killed?;
+
     let mut subnets = BTreeSet::new();
     let mut refused = 0;
     for answer in answers? {
@@ -167,9 +179,12 @@ async fn a_token_admits_seven_nodes_while_the_leader_dies() -> Result<()> {
             other => bail!("{other}: {}", answer.body),
         }
     }
-    ensure!((subnets.len(), refused) == (7, 43), "{subnets:?} were given, {refused} nodes refused");
+    ensure!(subnets.len() == 7, "{subnets:?} were given, {refused} nodes refused");
+    ensure!(refused == 43, "{subnets:?} were given, {refused} nodes refused");
+
     let nodes = tenant.list("nodes").await?;
     ensure!(nodes.len() == 7, "{nodes:?}");
+
     cluster.passed();
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! What `kubectl` does with a running Pod over SPDY: `port-forward`, in two ways, and commands as older versions run them.
-//! Also `kubectl debug`, and the WebSockets of the clients for Python and JavaScript.
+//! Tests the streams into a running Pod: `kubectl port-forward` and `exec` over SPDY and over WebSocket, `kubectl
+//! debug`, and the WebSockets of the clients for Python and JavaScript.
 
 use anyhow::{Context, Result, bail, ensure};
 use cluster_tests::cluster::{Cluster, Shape};
@@ -22,7 +22,7 @@ impl Forward {
         let mut kubectl = kubectl.start(&["port-forward", "pod/server", &format!(":{port}")])?;
         let mut line = String::new();
         BufReader::new(kubectl.stdout.as_mut().context("a pipe")?).read_line(&mut line).await?;
-        // Forwarding from 127.0.0.1:41234 -> 8080
+        // kubectl prints `Forwarding from 127.0.0.1:41234 -> 8080`.
         let port = line.split(" -> ").next().and_then(|from| from.rsplit(':').next()?.parse().ok());
         Ok(Self { kubectl, port: port.with_context(|| format!("kubectl port-forward prints {line:?}"))? })
     }
@@ -43,6 +43,7 @@ async fn kubectl_reaches_into_a_pod() -> Result<()> {
     let (_, follower) = cluster.leader_and_follower().await?;
     let kubectl = Kubectl::new(&cluster)?.through(cluster.replica(follower)?);
     let programs = Programs::new(&cluster, cluster.replica(follower)?)?;
+
     let python = programs.command("python", &[]);
     let python = python.as_std().get_program().to_str().context("a path in UTF-8")?.to_owned();
     let serve = format!("seq 100000 > numbers; exec {python} -u -m http.server 0 --bind 127.0.0.1");
@@ -51,7 +52,7 @@ async fn kubectl_reaches_into_a_pod() -> Result<()> {
         "spec": {"containers": [container], "terminationGracePeriodSeconds": 1}});
     kubectl.run_with(&["create", "-f", "-"], &pod.to_string()).await?;
     let port = until("the server prints its port", || async {
-        // Serving HTTP on 127.0.0.1 port 41234 (http://127.0.0.1:41234/) ...
+        // Python prints `Serving HTTP on 127.0.0.1 port 41234 (http://127.0.0.1:41234/) ...`.
         let log = kubectl.run(&["logs", "server"]).await?;
         let port = log.split(" port ").nth(1).and_then(|rest| rest.split(' ').next());
         port.with_context(|| log.clone())?.parse::<u16>().context("a port")
@@ -67,21 +68,25 @@ async fn kubectl_reaches_into_a_pod() -> Result<()> {
         let forward = Forward::start(&kubectl, port).await?;
         let answers = futures::future::try_join_all((0..20).map(|_| forward.get("/numbers"))).await?;
         ensure!(answers.iter().all(|answer| *answer == numbers), "an answer was damaged");
+
         drop(forward);
-        only_ports_of_the_pod(&kubectl).await?;
+        check_foreign_port_is_refused(&kubectl).await?;
     }
 
     for with_websocket in ["true", "false"] {
         let kubectl = kubectl.with_variable("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", with_websocket);
         let counted = kubectl.run_with(&["exec", "-i", "server", "--", "wc", "-l"], &numbers).await?;
         ensure!(counted.trim() == "100000", "{counted} lines arrived");
+
         let received = kubectl.run(&["exec", "server", "--", "seq", "100000"]).await?;
         ensure!(received == numbers, "{} of {} bytes came back", received.len(), numbers.len());
+
         let fails = ["exec", "server", "--", "sh", "-c", "echo out; echo err >&2; exit 7"];
         let printed = kubectl.prints(&fails, "").await?;
         for part in ["out\n", "err\n", "exit code 7", "exit status: 7"] {
             ensure!(printed.contains(part), "{part:?} is missing in {printed}");
         }
+
         let name = format!("--container=typing-{with_websocket}");
         let attached = ["debug", "-i", "server", "--image=none", &name, "--", "head", "-n", "1"];
         let printed = kubectl.run_with(&attached, "typed\n").await?;
@@ -101,22 +106,26 @@ async fn kubectl_reaches_into_a_pod() -> Result<()> {
     .await?;
     let inside = kubectl.run(&["exec", "server", "-c", "debugger", "--", "sh", "-c", "echo $HOSTNAME"]).await?;
     ensure!(inside == "server\n", "{inside}");
+
     kubectl.run(&["delete", "pod", "server"]).await?;
     cluster.passed();
     Ok(())
 }
 
-/// A server of the test, which belongs to no Pod, gets no connection, although it is on the host of the Pod.
-async fn only_ports_of_the_pod(kubectl: &Kubectl) -> Result<()> {
+/// Checks that a server of the test, which belongs to no Pod, gets no forwarded connection, although it is on the Pod's
+/// host.
+async fn check_foreign_port_is_refused(kubectl: &Kubectl) -> Result<()> {
     let other = TcpListener::bind("127.0.0.1:0").await?;
     let mut forward = Forward::start(kubectl, other.local_addr()?.port()).await?;
     let mut stream = TcpStream::connect(("127.0.0.1", forward.port)).await?;
+
     let mut received = Vec::new();
     let refused = tokio::select! {
         accepted = other.accept() => accepted.map(|_| false)?,
         closed = stream.read_to_end(&mut received) => closed.unwrap_or(0) == 0,
     };
     ensure!(refused, "the connection was forwarded");
+
     let mut errors = BufReader::new(forward.kubectl.stderr.take().context("a pipe")?).lines();
     let reason = async {
         while let Some(line) = errors.next_line().await? {

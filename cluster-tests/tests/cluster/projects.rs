@@ -1,8 +1,8 @@
-//! kubectl installs, updates and deletes manifests like those that well-known projects publish.
+//! Tests that kubectl installs, updates and deletes manifests like those that well-known projects publish.
 //!
-//! Each directory in `projects/` is one project. `install.yaml` is what its manual has applied first; `objects.yaml` has
-//! what people create next, also of the kinds that the first file defines. Containers run small commands instead of
-//! their images. An update raises the version 1.0.0 in both files.
+//! Each directory in `cluster-tests/projects/` is one project. `install.yaml` has the objects that install it;
+//! `objects.yaml` has the objects that its users create next, also of the kinds that the first file defines. Containers
+//! run small commands instead of their images. An update raises the version 1.0.0 in both files.
 
 use std::path::{Path, PathBuf};
 
@@ -23,12 +23,13 @@ struct Project {
 }
 
 impl Project {
-    /// The text of a file in a version. Not every project has both files.
+    /// Returns the text of a file with this version in it. Not every project has both files.
     fn manifest(&self, file: &str, version: &str) -> Result<Option<String>> {
         let path = self.directory.join(file);
         if !path.exists() {
             return Ok(None);
         }
+
         let manifest = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
         Ok(Some(manifest.replace(INSTALLED, version)))
     }
@@ -43,14 +44,16 @@ impl Project {
             self.wait_for(&list, "CustomResourceDefinition", &["wait", "--for=condition=Established"]).await?;
             applied.push(list);
         }
+
         for list in &applied {
             self.wait_for(list, "Job", &["wait", "--for=condition=Complete"]).await?;
             for kind in ["Deployment", "StatefulSet", "DaemonSet"] {
                 self.wait_for(list, kind, &["rollout", "status"]).await?;
             }
         }
+
         for list in &applied {
-            self.runs(list, version).await?;
+            self.check_version(list, version).await?;
         }
         Ok(())
     }
@@ -65,8 +68,8 @@ impl Project {
         Ok(())
     }
 
-    /// No Pod of the project runs another version.
-    async fn runs(&self, applied: &Value, version: &str) -> Result<()> {
+    /// Checks that no Pod of the project runs another version.
+    async fn check_version(&self, applied: &Value, version: &str) -> Result<()> {
         let other = if version == INSTALLED { UPDATED } else { INSTALLED };
         for object in items(applied).filter(|object| object["spec"]["template"].is_object()) {
             let namespace = format!("--namespace={}", text(&object["metadata"]["namespace"]));
@@ -88,14 +91,14 @@ impl Project {
         Ok(())
     }
 
-    async fn live(&self) -> Result<()> {
+    async fn run_lifecycle(&self) -> Result<()> {
         self.apply(INSTALLED).await?;
         self.apply(UPDATED).await?;
         self.delete().await
     }
 }
 
-/// The names of all objects of these kinds.
+/// Returns the sorted names of all objects of these kinds.
 async fn objects(kubectl: &Kubectl, kinds: &str) -> Result<Vec<String>> {
     let names = kubectl.run(&["get", kinds, "--all-namespaces", "--output=name"]).await?;
     let mut names: Vec<String> = names.lines().map(str::to_owned).collect();
@@ -111,7 +114,8 @@ async fn projects_are_installed_updated_and_deleted() -> Result<()> {
     let kinds = kubectl.run(&["api-resources", "--verbs=list,create", "--output=name"]).await?;
     let kinds: Vec<&str> = kinds.lines().filter(|kind| !kind.starts_with("events")).collect();
     let kinds = kinds.join(",");
-    // Each replica has a port of its own here, and so a slice.
+
+    // Each replica has a port of its own here, and so an EndpointSlice of its own.
     until("the Service kubernetes has all replicas", || async {
         let slices = ["get", "endpointslices", "--selector=kubernetes.io/service-name=kubernetes", "--output=name"];
         let slices = kubectl.run(&slices).await?;
@@ -119,7 +123,8 @@ async fn projects_are_installed_updated_and_deleted() -> Result<()> {
         Ok(())
     })
     .await?;
-    // Otherwise their volumes would stay for an hour.
+
+    // Otherwise the volumes of deleted claims would stay for an hour.
     kubectl.run(&["annotate", "storageclass", "local-path", "volumes.quilt.sh/keep-deleted=false"]).await?;
     let before = objects(&kubectl, &kinds).await?;
 
@@ -129,10 +134,11 @@ async fn projects_are_installed_updated_and_deleted() -> Result<()> {
         projects.push(Project { directory: directory?.path(), kubectl: kubectl.through(replica) });
     }
     ensure!(!projects.is_empty(), "there are no projects");
-    let lives = projects
-        .iter()
-        .map(|project| async move { project.live().await.with_context(|| project.directory.display().to_string()) });
-    try_join_all(lives).await?;
+
+    let lifecycles = projects.iter().map(|project| async move {
+        project.run_lifecycle().await.with_context(|| project.directory.display().to_string())
+    });
+    try_join_all(lifecycles).await?;
 
     until("nothing of the projects remains", || async {
         let after = objects(&kubectl, &kinds).await?;
@@ -141,6 +147,7 @@ async fn projects_are_installed_updated_and_deleted() -> Result<()> {
         Ok(())
     })
     .await?;
+
     cluster.passed();
     Ok(())
 }

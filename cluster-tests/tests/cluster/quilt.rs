@@ -1,5 +1,6 @@
-//! The Quilt API while leaders are killed: what one replica has answered is known to all others at once, every write
-//! takes effect once, and clients of running replicas see no error.
+//! Tests the Quilt API, quiltd's own API of workloads and their *placements* (replicas) on nodes, partly while leaders
+//! are killed. A write that one replica has answered is visible on all others at once, every write takes effect once,
+//! and clients of running replicas see no error.
 
 use std::collections::BTreeSet;
 
@@ -23,9 +24,11 @@ async fn an_idempotency_key_makes_two_requests_one() -> Result<()> {
         let client = client.clone();
         async move { client.send(request).await?.expect(201) }
     };
+
     let wanted = json!({"name": "keyed", "pod_cidr": "10.42.0.0/16"});
     let made = send(&clients[0], "/api/clusters", "make", &wanted).await?;
     ensure!(send(&clients[1], "/api/clusters", "make", &wanted).await? == made, "another replica answers the same");
+
     let base = format!("/api/clusters/{}", text(&made["id"]));
     let tokens = format!("{base}/join-tokens");
     let workloads = format!("{base}/workloads");
@@ -46,10 +49,12 @@ async fn an_idempotency_key_makes_two_requests_one() -> Result<()> {
         }
         Ok(answers)
     };
+
     let mut answers = rounds(0, 5).await?;
     let (during, killed) = tokio::join!(rounds(5, 15), cluster.kill(leader));
     killed?;
     answers.extend(during?);
+
     cluster.recover(&[leader]).await?;
     let back = cluster.tenant(leader)?;
     for (key, workload, token) in &answers {
@@ -57,23 +62,26 @@ async fn an_idempotency_key_makes_two_requests_one() -> Result<()> {
         ensure!(send(&back, &workloads, key, &spec).await? == *workload, "{key}: the replica that came back differs");
         ensure!(send(&back, &tokens, key, &json!({})).await? == *token, "{key}: another token");
     }
+
     let listed = Tenant::new(vec![back], &text(&made["id"])).list("workloads").await?;
     let mut shown: Vec<String> = listed.iter().map(|workload| text(&workload["name"])).collect();
     shown.sort();
     let mut expected: Vec<String> = answers.into_iter().map(|(key, ..)| key).collect();
     expected.sort();
     ensure!(shown == expected, "there are {shown:?}");
+
     cluster.passed();
     Ok(())
 }
 
-/// Devices are exclusive. A workload runs where enough devices are free, or where the ids are that it names. It waits
-/// while there are none, and continues when some become free.
+/// GPUs are exclusive. A workload runs on a node that has enough free devices, or the devices whose IDs it names. It
+/// waits while there are none, and continues when some become free.
 #[tokio::test(flavor = "multi_thread")]
 async fn devices_are_exclusive() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let tenant = Tenant::create(cluster.tenants(&cluster.ids())?, &json!({"node_timeout_secs": 3600})).await?;
     let token = tenant.create_join_token(&json!({"max_uses": 3})).await?;
+
     let mut nodes = Vec::new();
     for (name, devices) in [("none", vec![]), ("two", vec!["g0", "g1"]), ("one", vec!["h0"])] {
         let devices: Vec<Value> = devices.iter().map(|id| json!({"id": id, "vendor": "acme"})).collect();
@@ -82,13 +90,14 @@ async fn devices_are_exclusive() -> Result<()> {
         node.beat().await?;
         nodes.push(node);
     }
+
     let run = async |name: &str, replicas: u64, gpus: Value| {
         let spec = with_fields(json!({"name": name, "replicas": replicas, "command": ["x"]}), &gpus);
         tenant.post("/workloads", &spec, 201).await.map(|made| text(&made["id"]))
     };
     let places = async |workload: &str| -> Result<Vec<Option<usize>>> {
         for node in &nodes {
-            // An agent whose list of placements has no Pod of a device has released that device.
+            // A device is released once its node has fetched a list of placements in which no Pod uses it.
             node.assigned().await?;
         }
         let list = tenant.list("placements").await?;
@@ -97,7 +106,7 @@ async fn devices_are_exclusive() -> Result<()> {
         own.sort_unstable();
         Ok(own)
     };
-    let are = async |workload: &str, wanted: &[Option<usize>]| {
+    let wait_for_places = async |workload: &str, wanted: &[Option<usize>]| {
         until("placements where they belong", || async {
             let found = places(workload).await?;
             ensure!(found == wanted, "{workload} is at {found:?}, not {wanted:?}");
@@ -105,41 +114,46 @@ async fn devices_are_exclusive() -> Result<()> {
         })
         .await
     };
+
     let pinned = run("pinned", 1, json!({"gpu_count": 1, "gpu_ids": ["g1"]})).await?;
-    are(&pinned, &[Some(1)]).await.context("the node that holds the id")?;
+    wait_for_places(&pinned, &[Some(1)]).await.context("the node that holds the id")?;
     let pair = run("pair", 1, json!({"gpu_count": 2})).await?;
-    are(&pair, &[None]).await.context("no node has two free")?;
+    wait_for_places(&pair, &[None]).await.context("no node has two free")?;
     let singles = run("singles", 3, json!({"gpu_count": 1})).await?;
-    are(&singles, &[None, Some(1), Some(2)]).await.context("one free on each of two nodes")?;
+    wait_for_places(&singles, &[None, Some(1), Some(2)]).await.context("one free on each of two nodes")?;
     let twice = run("twice", 1, json!({"gpu_count": 1, "gpu_ids": ["g1"]})).await?;
-    are(&twice, &[None]).await.context("the device is another's")?;
+    wait_for_places(&twice, &[None]).await.context("the device is another's")?;
+
     let none = run("none", 2, json!({"gpu_count": 0})).await?;
     until("a workload without devices runs anywhere", || async {
         ensure!(places(&none).await?.iter().all(Option::is_some), "not placed");
         Ok(())
     })
     .await?;
+
     tenant.delete(&format!("/workloads/{singles}")).await?;
-    are(&pair, &[None]).await.context("g1 is still another's")?;
+    wait_for_places(&pair, &[None]).await.context("g1 is still another's")?;
     tenant.delete(&format!("/workloads/{pinned}")).await?;
-    // Both wait for g1, and only one may get it.
+    // The workloads `pair` and `twice` both wait for g1, and only one may get it.
     until("one of the two waiting", || async {
         let found = (places(&pair).await?, places(&twice).await?);
         ensure!(found == (vec![Some(1)], vec![None]) || found == (vec![None], vec![Some(1)]), "{found:?}");
         Ok(())
     })
     .await?;
+
     let first = if places(&pair).await? == [None] { &twice } else { &pair };
     let second = if first == &pair { &twice } else { &pair };
     tenant.delete(&format!("/workloads/{first}")).await?;
-    are(second, &[Some(1)]).await.context("the devices are free again")?;
+    wait_for_places(second, &[Some(1)]).await.context("the devices are free again")?;
+
     cluster.passed();
     Ok(())
 }
 
 /// Registers a node and sends one heartbeat. Returns its state before and after that.
 async fn join(tenant: &Tenant, token: &Credential, name: String) -> Result<[String; 2]> {
-    // As agents do without labels and taints.
+    // Agents send these fields even if they have no labels and taints.
     let body = with_fields(registration(&name), &json!({"labels_json": "{}", "taints_json": "{}"}));
     let node = tenant.register_with(token, &body).await?;
     let registered = node.state().await?;
@@ -155,15 +169,18 @@ async fn nodes_work_from_their_first_heartbeat() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     let tenant = Tenant::create(cluster.tenants(&[1])?, &json!({"node_timeout_secs": 5})).await?;
     let token = tenant.create_join_token(&json!({"max_uses": NODES + 1})).await?;
+
     // A node that sends nothing more shows when the node timeout has passed.
     join(&tenant, &token, "silent".into()).await?;
     let is_not_ready = |list: &Value| list["nodes"][0]["state"] == "not_ready";
     tenant.next().wait_until("a silent node is not ready", &tenant.path("/nodes"), is_not_ready).await?;
+
     let joining = (0..NODES).map(|number| join(&tenant, &token, format!("n{number}")));
     for states in futures::future::try_join_all(joining).await? {
         ensure!(states == ["registered", "ready"], "{states:?}");
     }
-    // From here on the time does not matter.
+
+    // The timeout has served its purpose, and must not strike the new nodes.
     let patient = json!({"node_timeout_secs": 3600});
     cluster.admin(1)?.patch(&format!("/api/admin/clusters/{}", tenant.id), &patient).await?.expect(200)?;
     tenant.run("everywhere", NODES).await?;
@@ -174,6 +191,7 @@ async fn nodes_work_from_their_first_heartbeat() -> Result<()> {
         Ok(())
     })
     .await?;
+
     cluster.passed();
     Ok(())
 }
@@ -188,20 +206,23 @@ async fn a_workload_is_spread_over_a_node_that_joins_later() -> Result<()> {
     let token = Credential::Bearer(text(&issued["token"]));
     let clients = cluster.tenants(&cluster.ids())?.iter().map(|client| client.with(token.clone())).collect();
     let tenant = Tenant::create(clients, &json!({"node_timeout_secs": 3600})).await?;
+
     let register = async |name: &str| {
         let node = tenant.register(name).await?;
         node.beat().await.map(|()| node)
     };
+
     let mut nodes = vec![register("a").await?, register("b").await?];
     let workload = tenant.run("web", 6).await?;
-    // What agents do: each reports that its placements run. Returns the ids, and how many placements each node has.
+    // This plays the agents: each reports that its placements run. It returns the IDs, and how many placements each
+    // node has.
     let run = async |nodes: &[Node<'_>]| -> Result<(BTreeSet<String>, Vec<usize>)> {
         let mut ids = BTreeSet::new();
         let mut counts = Vec::new();
         for node in nodes {
             let placements = node.assigned().await?;
             for placement in &placements {
-                // It may have moved since.
+                // The answer is not checked, since the placement may have moved meanwhile.
                 node.report(placement).await?;
             }
             counts.push(placements.len());
@@ -209,8 +230,11 @@ async fn a_workload_is_spread_over_a_node_that_joins_later() -> Result<()> {
         }
         Ok((ids, counts))
     };
+
     let (ids, counts) = run(&nodes).await?;
-    ensure!((ids.len(), counts.as_slice()) == (6, &[3, 3]), "{counts:?}");
+    ensure!(ids.len() == 6, "{counts:?}");
+    ensure!(counts == [3, 3], "{counts:?}");
+
     nodes.push(register("c").await?);
     let rebalance = format!("/workloads/{workload}/rebalance");
     for moved in [2, 0] {
@@ -224,13 +248,15 @@ async fn a_workload_is_spread_over_a_node_that_joins_later() -> Result<()> {
         Ok(())
     })
     .await?;
+
     let answer = tenant.post(&rebalance, &json!({}), 200).await?;
     ensure!(answer["moved"] == 0, "{answer}");
+
     cluster.passed();
     Ok(())
 }
 
-/// A definition, its objects and others, 50 in all, as documents of one manifest.
+/// Builds a manifest of 50 documents: a definition, objects of its kind, and ConfigMaps.
 fn manifest(round: usize) -> String {
     let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": format!("r{round}s.example.com")},
@@ -259,6 +285,7 @@ async fn a_manifest_is_applied_as_a_whole() -> Result<()> {
         let here = cluster.tenant(living[round % 2])?;
         let there = cluster.tenant(living[(round + 1) % 2])?;
         let body = json!({"cluster_id": id, "application": "shop", "manifest": manifest(round)});
+
         // The leader dies a little later each time.
         let kill = async {
             tokio::time::sleep(std::time::Duration::from_millis(15 * u64::try_from(round)?)).await;
@@ -268,8 +295,10 @@ async fn a_manifest_is_applied_as_a_whole() -> Result<()> {
         killed?;
         let applied = applied?.expect(202)?;
         ensure!(applied["summary"]["created"] == 50, "{applied}");
+
         let path = format!("/api/k8s/applies/{}?cluster_id={id}", text(&applied["operation_id"]));
         ensure!(there.get(&path).await?.expect(200)? == applied, "another replica has another report");
+
         let objects = format!("/clusters/{id}/apis/example.com/v1/namespaces/default/r{round}s");
         let definition = format!(
             "/clusters/{id}/{}/r{round}s.example.com",
@@ -277,7 +306,8 @@ async fn a_manifest_is_applied_as_a_whole() -> Result<()> {
         );
         let stored = (there.get(&objects).await?.expect(200)?, there.get(&definition).await?.expect(200)?);
         ensure!(stored.0["items"].as_array().map(Vec::len) == Some(25), "{}", stored.0);
-        // A controller of the same kind has run when another definition is established.
+
+        // Once another definition is established, the controller of definitions has had its turn for the first one too.
         let mut other = stored.1.clone();
         other["metadata"] = json!({"name": "others.example.com"});
         other["spec"]["names"] = json!({"plural": "others", "kind": "Other"});
@@ -287,12 +317,15 @@ async fn a_manifest_is_applied_as_a_whole() -> Result<()> {
             here.get(&objects.replace(&format!("r{round}s"), "others")).await?.expect(200)
         })
         .await?;
+
         let now = (here.get(&objects).await?.expect(200)?, here.get(&definition).await?.expect(200)?);
         ensure!(now.0["items"] == stored.0["items"] && now.1 == stored.1, "a controller changed {}", now.1);
+
         let again = there.post("/api/k8s/apply", &body).await?.expect(202)?;
         ensure!(again["summary"]["unchanged"] == 50, "{again}");
         cluster.recover(&[leader]).await?;
     }
+
     cluster.passed();
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Backup, restore and recovery from a lost quorum, on the command line as an operator does it.
+//! Tests backup, restore and the recovery from a lost quorum, on the command line as an operator does them. A restore
+//! or recovery begins a new *epoch*, and replicas refuse peers of an older epoch.
 
 use anyhow::{Context, Result, bail, ensure};
 use cluster_tests::cli::Cli;
@@ -21,12 +22,13 @@ async fn names(cluster: &Cluster, through: u16) -> Result<Vec<String>> {
     Ok(names.filter(|name| name.starts_with("map-")).map(str::to_owned).collect())
 }
 
-/// Restores a replica's directory from a backup, in the same epoch as the first one.
+/// Restores a replica's directory from a backup. The first call sets `epoch`, and later calls restore into that epoch.
 async fn restore(cluster: &Cluster, id: u16, backup: &str, epoch: &mut Option<String>) -> Result<()> {
     let dir = cluster.flag(id, "data-dir")?;
     let members = cluster.flag(id, "initial-cluster")?;
     let place = format!("--data-dir {dir} --id {id} --initial-cluster {members}");
     let given = epoch.as_ref().map(|epoch| format!("--epoch {epoch}")).unwrap_or_default();
+
     let cli = Cli::of(cluster, id)?;
     let output = cli.run(&format!("operator snapshot restore {backup} --yes {place} {given}")).await?;
     let named = output.split_once("epoch ").and_then(|(_, rest)| rest.split_once(','));
@@ -34,8 +36,8 @@ async fn restore(cluster: &Cluster, id: u16, backup: &str, epoch: &mut Option<St
     Ok(())
 }
 
-/// Starts a replica of an older epoch than those in `by`. They refuse it, it never becomes ready, and it does not get
-/// their new data.
+/// Starts the replica `old`, whose epoch is older than that of the replicas `by`. Checks that they refuse it, that it
+/// is not ready, and that it does not get their new object `unseen`.
 async fn is_refused(cluster: &mut Cluster, old: u16, by: &[u16], unseen: &str) -> Result<()> {
     cluster.restart(old)?;
     until(&format!("replica {old} is refused"), || async {
@@ -48,10 +50,12 @@ async fn is_refused(cluster: &mut Cluster, old: u16, by: &[u16], unseen: &str) -
         bail!("no peer has refused it")
     })
     .await?;
+
     let client = cluster.admin(old)?;
     client.wait_for("/livez", 200).await?;
     let alarm = format!("was restored from a backup and replica {old} was not");
     cluster.wait_for_status(by[0], &alarm, |status| status["alarms"].to_string().contains(&alarm)).await?;
+
     let ready = client.get("/readyz").await?;
     ensure!(ready.status == 500, "replica {old} of an older epoch answers {} to /readyz", ready.status);
     let stale = client.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).await?;
@@ -80,6 +84,7 @@ async fn a_backup_becomes_the_control_plane() -> Result<()> {
 
     let ids = cluster.ids();
     cluster.kill_all(&ids).await?;
+
     let mut epoch: Option<String> = None;
     let [late, others @ ..] = ids.as_slice() else { bail!("there are three") };
     for id in others {
@@ -89,6 +94,7 @@ async fn a_backup_becomes_the_control_plane() -> Result<()> {
     cluster.wait_ready(others[0]).await?;
     create(&cluster, others[0], "unseen").await?;
     is_refused(&mut cluster, *late, others, "unseen").await?;
+
     cluster.kill(*late).await?;
     restore(&cluster, *late, &backup, &mut epoch).await?;
     cluster.restart(*late)?;
@@ -96,15 +102,19 @@ async fn a_backup_becomes_the_control_plane() -> Result<()> {
         cluster.wait_ready(*id).await?;
         ensure!(names(&cluster, *id).await? == ["map-before"], "replica {id} shows {:?}", names(&cluster, *id).await?);
     }
+
     let list = cluster.admin(follower)?.get(CONFIG_MAPS).await?.expect(200)?;
     ensure!(revision_of(&list)? > newest && newest > head["revision"].as_u64().context("a number")?);
+
     let gone = cluster
         .admin(follower)?
         .get(&format!("{CONFIG_MAPS}?watch=1&resourceVersion={newest}&timeoutSeconds=5"))
         .await?;
     ensure!(gone.body.to_string().contains("410"), "a watch from before the restore got {}", gone.body);
+
     ensure!(create(&cluster, follower, "map-next").await? > newest);
     cluster.wait_converged(CONFIG_MAPS).await?;
+
     cluster.passed();
     Ok(())
 }
@@ -127,6 +137,7 @@ async fn a_lost_quorum_is_recovered() -> Result<()> {
         std::fs::write(&path, text)?;
         Ok(path.display().to_string())
     };
+
     let cli = Cli::of(&cluster, survivor)?;
     let collect = format!("operator recover collect --data-dir {dir}");
     let findings = write("findings.json", cli.run(&collect).await?)?;
@@ -141,6 +152,7 @@ async fn a_lost_quorum_is_recovered() -> Result<()> {
     cli.run(&apply).await?;
     let again = cli.run(&apply).await?;
     ensure!(again.contains("already applied"), "the second time it prints: {again}");
+
     cluster.recover(&[survivor]).await?;
     cli.run(&format!("operator recover verify {plan}")).await?;
     ensure!(names(&cluster, survivor).await?.len() == 20, "acknowledged writes are missing");
@@ -150,17 +162,19 @@ async fn a_lost_quorum_is_recovered() -> Result<()> {
     create(&cluster, survivor, "map-newer").await?;
     let status = cluster.status(survivor).await?;
     ensure!(status["leader"].as_u64() == Some(survivor.into()), "the returned replica disturbs: {status}");
+
     cluster.passed();
     Ok(())
 }
 
 /// One of three replicas that runs alone shows its own view to a client whose key it knows, and the exit code says that
-/// there is no leader. It cannot tell whether an unknown key is wrong, and says so. It answers nothing else.
+/// there is no leader. It cannot know whether an unknown key is wrong, and says so. It answers nothing else.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lone_replica_shows_its_own_view() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let alone = cluster.leader().await?;
     cluster.wait_converged(CONFIG_MAPS).await?;
+
     let ids = cluster.ids();
     cluster.kill_all(&ids).await?;
     cluster.restart(alone)?;
@@ -176,6 +190,7 @@ async fn a_lone_replica_shows_its_own_view() -> Result<()> {
             "{output}"
         );
     }
+
     let (shown, _) = cli.exits("status -o json", 4).await?;
     let status: Value = serde_json::from_str(&shown)?;
     ensure!(
@@ -195,6 +210,7 @@ async fn a_lone_replica_shows_its_own_view() -> Result<()> {
     cluster.wait_ready(alone).await?;
     cli.with_key(&unknown).is_refused("status", 1, "a valid admin key is required", "pass a valid key").await?;
     cli.run("status").await?;
+
     cluster.passed();
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! An agent behind a proxy that goes wrong: only its own control plane can take its Pods away.
+//! Tests an agent behind a proxy that misbehaves. No answer of the proxy may make the agent believe that its node was
+//! removed: only its own control plane can take its Pods away.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,12 +24,13 @@ const ONE_REPLICA: Shape = Shape { replicas: 1, agents: 0 };
 #[derive(Clone)]
 enum Mode {
     Forward(Client),
-    /// Forwards it with another node token, or with none.
+    /// Forwards the request with another node token, or with none.
     ReplaceToken(Client, Option<&'static str>),
+    /// Answers by itself, with this status and body.
     Answer(u16, &'static str),
 }
 
-/// It ends TLS, and hides the addresses of the replicas.
+/// An HTTP proxy that terminates TLS, and hides the addresses of the replicas from the agent.
 #[derive(Clone)]
 struct Proxy {
     tls: TlsAcceptor,
@@ -48,12 +50,14 @@ impl Proxy {
         let mut stream = BufReader::new(self.tls.accept(stream).await?);
         let mut head = String::new();
         while stream.read_line(&mut head).await? > "\r\n".len() {}
+
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
         let mut body = vec![0; length.unwrap_or("0").parse()?];
         stream.read_exact(&mut body).await?;
-        self.polls.send_modify(|polls| *polls += u32::from(head.contains("/revisions?")));
+        let is_poll = head.contains("/revisions?");
+        self.polls.send_modify(|polls| *polls += u32::from(is_poll));
 
-        // A poll that waits gets the answer of the next mode.
+        // A long poll that is still waiting when the mode changes gets the answer of the new mode.
         let mut modes = self.mode.subscribe();
         let answer = loop {
             let mode = modes.borrow_and_update().clone();
@@ -62,6 +66,7 @@ impl Proxy {
                 changed = modes.changed() => changed?,
             }
         };
+
         stream.write_all(answer.as_bytes()).await?;
         Ok(stream.shutdown().await?)
     }
@@ -76,7 +81,9 @@ impl Mode {
             Self::Forward(replica) => replica,
             Self::ReplaceToken(replica, token) => {
                 headers.retain(|(name, _)| *name != TOKEN);
-                headers.extend(token.map(|token| (TOKEN, token)));
+                if let Some(token) = token {
+                    headers.push((TOKEN, token));
+                }
                 replica
             }
         };
@@ -107,6 +114,7 @@ struct Node {
     proxy: Proxy,
     agent: Process,
     token_file: PathBuf,
+    /// The process ID of the Pod's container.
     pod: u32,
 }
 
@@ -146,7 +154,8 @@ impl Node {
         Ok(Self { proxy, agent, token_file, pod })
     }
 
-    /// Waits until the agent has acted on an answer of this mode, which its next poll shows.
+    /// Switches the proxy's mode, waits for `polls` further polls, which show that the agent has acted on its answer,
+    /// and checks that the Pod still runs.
     async fn switch_to(&self, mode: Mode, polls: u32) -> Result<()> {
         let before = *self.proxy.polls.borrow();
         self.proxy.mode.send_replace(mode);
@@ -155,6 +164,7 @@ impl Node {
             Ok(())
         })
         .await?;
+
         ensure!(is_alive(self.pod), "the Pod was stopped: {}", self.agent.last_words());
         Ok(())
     }
@@ -168,7 +178,7 @@ impl Node {
     }
 }
 
-/// The token stays valid after the node has joined.
+/// Creates a join token that stays valid after the node has joined.
 async fn create_token(cluster: &Cluster) -> Result<String> {
     Cli::of(cluster, 1)?.run("cluster join-token default --uses 9 -o jsonpath={.join_token}").await
 }
@@ -186,7 +196,7 @@ async fn no_answer_of_a_proxy_stops_a_pod() -> Result<()> {
     modes.push(Mode::ReplaceToken(connect(&cluster)?, None));
     modes.push(Mode::ReplaceToken(connect(&cluster)?, Some("qn_other")));
     for (index, mode) in modes.into_iter().enumerate() {
-        // The running agent meets the fault, and then one that starts.
+        // The fault meets first the running agent, and then a restarted agent.
         node.switch_to(mode.clone(), 1).await.with_context(|| format!("mode {index}"))?;
         node.agent.stop(LIMIT).await?;
         node.agent.start()?;
@@ -199,6 +209,7 @@ async fn no_answer_of_a_proxy_stops_a_pod() -> Result<()> {
     node.agent.wait_for_exit(LIMIT).await?;
     node.agent.wait_for_output("was removed from its cluster").await?;
     node.wait_for_end_of_pod().await?;
+
     cluster.passed();
     Ok(())
 }

@@ -1,4 +1,6 @@
-//! `quiltd operator restart` and `finalize` within one release. `upgrade.rs` has them with two.
+//! Tests `quiltd operator restart`, which restarts replicas and agents one by one (a *roll*), and `quiltd operator
+//! finalize`, which ends a hold of the feature level. All processes are of this release; `upgrade.rs` tests these
+//! commands across two releases.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -15,7 +17,8 @@ use tempfile::TempDir;
 
 use crate::stored_data::{unpack, wait_for_level};
 
-/// A link from which processes are started, as `/usr/local/bin/quiltd` is.
+/// A symbolic link from which processes are started, like `/usr/local/bin/quiltd`. Replacing it simulates an
+/// installation.
 pub(crate) struct Installed(TempDir);
 
 impl Installed {
@@ -36,7 +39,7 @@ impl Installed {
     }
 }
 
-/// The backups of all replicas that were taken for this reason.
+/// Returns the backups of all replicas that were taken for this reason.
 pub(crate) fn find_backups(cluster: &Cluster, reason: &str) -> Vec<PathBuf> {
     let replicas = cluster.manifest().replicas.iter();
     let files = replicas.flat_map(|replica| std::fs::read_dir(replica.data_dir.join("backups"))).flatten().flatten();
@@ -68,10 +71,12 @@ async fn a_roll_stops_at_a_broken_program_and_outlives_leader_and_command() -> R
     let plan = Plan { program: Some(installed.path()), proxies: Some(ProxyPlan::default()), ..Plan::default() };
     let mut cluster = Cluster::launch(plan).await?;
     let cli = Cli::of(&cluster, 1)?.with_all_replicas(&cluster);
+
     let plan = cli.run("operator restart --dry-run").await?;
     ensure!(plan.starts_with("1. take a backup") && plan.lines().nth(3).is_some_and(|last| last.contains("(leader")));
     expect_error(&cli, "operator restart", 5, &["add --yes"]).await?;
     expect_error(&cli, "operator restart --cancel", 3, &["no unfinished restart"]).await?;
+
     for (program, reason) in [("/bin/false", "does not run: exit status: 1"), ("/bin/true", "is not quiltd")] {
         installed.replace(program)?;
         expect_error(&cli, "operator restart --yes", 1, &["keeps running as before", reason, "--resume"]).await?;
@@ -82,6 +87,7 @@ async fn a_roll_stops_at_a_broken_program_and_outlives_leader_and_command() -> R
     let leader = cluster.leader().await?;
     cluster.kill(leader).await?;
     cluster.leader().await?;
+
     for cancels in [true, false] {
         let mut command = cli.start("operator restart --resume --yes")?;
         wait_for_line(&cli, " is next").await?;
@@ -99,6 +105,7 @@ async fn a_roll_stops_at_a_broken_program_and_outlives_leader_and_command() -> R
     ensure!(count_starts(&cluster)? == [2, 2, 2]);
     ensure!(cluster.pids().into_iter().all(process::is_alive), "a replica has another PID");
     ensure!(find_backups(&cluster, "restart").len() == 1 && find_backups(&cluster, "before-level-4").is_empty());
+
     cluster.passed();
     Ok(())
 }
@@ -109,6 +116,7 @@ async fn an_agent_restarts_while_its_pod_runs() -> Result<()> {
     let cli = Cli::of(&cluster, 1)?;
     let admin = cluster.admin(1)?;
     let directory = cluster.directory();
+
     let token = cluster.tenant(1)?.post("/api/clusters/default/join-tokens", &json!({})).await?.expect(201)?;
     std::fs::write(directory.join("join.token"), token["join_token"].as_str().context("a token")?)?;
     let api = &cluster.replica(1)?.api;
@@ -118,10 +126,12 @@ async fn an_agent_restarts_while_its_pod_runs() -> Result<()> {
         "agent --server={api} --ca={ca} --cluster=default --name=edge --address=127.0.0.1 --on-shutdown=stop \
          --data-dir={dir}/edge --join-token-file={dir}/join.token"
     );
+
     let installed = Installed::new(&binary::quiltd()?)?;
     let mut agent =
         Process::new(installed.path(), line.split(' ').map(Into::into).collect(), directory.join("edge.log"));
     agent.start()?;
+
     let script = format!("echo $PPID >> {dir}/keepers; exec sleep 300");
     let container = json!({"name": "main", "image": "none", "command": ["sh", "-c", script]});
     admin.post(PODS, &json!({"metadata": {"name": "web"}, "spec": {"containers": [container]}})).await?.expect(201)?;
@@ -131,6 +141,7 @@ async fn an_agent_restarts_while_its_pod_runs() -> Result<()> {
     expect_error(&cli, "operator restart --agents --cluster shop --yes", 3, &["the ID 'shop'"]).await?;
     installed.replace("/bin/false")?;
     expect_error(&cli, "operator restart --agents --yes", 1, &["agent default/edge keeps running as before"]).await?;
+
     installed.replace(binary::quiltd()?)?;
     let printed = cli.run("operator restart --resume --yes").await?;
     ensure!(printed.starts_with("1. restart 1 agent") && printed.ends_with("1 replica and 1 agent"), "{printed}");
@@ -144,6 +155,7 @@ async fn an_agent_restarts_while_its_pod_runs() -> Result<()> {
         Ok(())
     })
     .await?;
+
     drop(agent);
     cluster.passed();
     Ok(())
@@ -157,6 +169,7 @@ async fn a_hold_outlasts_restarts_until_it_is_finalized() -> Result<()> {
     };
     let cluster = Cluster::launch(Plan { fill: Some(fill), ..Plan::default() }).await?;
     let cli = Cli::of(&cluster, 1)?.with_all_replicas(&cluster);
+
     cli.run("operator restart --no-backup --yes").await?;
     wait_for_line(&cli, "feature level: 1, held until quiltd operator finalize").await?;
     ensure!(cli.run("operator finalize --dry-run").await?.ends_with("from 1 to 4"));
@@ -167,6 +180,7 @@ async fn a_hold_outlasts_restarts_until_it_is_finalized() -> Result<()> {
     wait_for_level(&cluster).await?;
     ensure!(!find_backups(&cluster, "before-level-4").is_empty());
     ensure!(cli.run("operator finalize --dry-run").await?.starts_with("nothing to do"));
+
     cluster.passed();
     Ok(())
 }
@@ -181,6 +195,7 @@ async fn a_changed_configuration_is_checked_and_applied() -> Result<()> {
     let cluster =
         Cluster::launch(Plan { shape, arguments, proxies: Some(ProxyPlan::default()), ..Plan::default() }).await?;
     let cli = Cli::of(&cluster, 1)?;
+
     let address = free_address(1)?;
     std::fs::write(&file, format!("metrics-lisen: {address}\n"))?;
     expect_error(&cli, "operator restart --yes", 1, &["refuses the configuration", "metrics-lisen"]).await?;
@@ -190,6 +205,7 @@ async fn a_changed_configuration_is_checked_and_applied() -> Result<()> {
     ensure!(cli.run("operator restart --resume --yes -o jsonpath={.roll.replicas[0].is_done}").await? == "true");
     tokio::net::TcpStream::connect(address).await.context("the new setting is not in force")?;
     ensure!(count_starts(&cluster)? == [2]);
+
     cluster.passed();
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A backup and the root key are enough for a restore, and another key is refused before anything is written.
+//! Tests the restore of a control plane: a backup and the root key, which decrypts it, are enough, and another key is
+//! refused before anything is written.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,13 +27,13 @@ pub(crate) async fn quiltd(dir: &Path, line: &str, code: i32) -> Result<String> 
     Ok(text)
 }
 
-async fn says(dir: &Path, line: &str, code: i32, part: &str) -> Result<()> {
+async fn expect_output(dir: &Path, line: &str, code: i32, part: &str) -> Result<()> {
     let text = quiltd(dir, line, code).await?;
     ensure!(text.contains(part), "quiltd {line} does not say {part:?}:\n{text}");
     Ok(())
 }
 
-/// All files below a directory, with their content.
+/// Returns all files below a directory, with their content.
 fn contents(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut all = BTreeMap::new();
     for path in cluster_tests::files::walk(dir)? {
@@ -65,27 +66,32 @@ async fn a_backup_and_the_root_key_are_enough() -> Result<()> {
     let cli = Cli::of(&cluster, 1)?;
     let admin = cluster.admin(1)?;
     let dir = cluster.directory().to_owned();
+
     let token = Standalone::create_token(&cluster, 1).await?;
     let second = Standalone::join(&cluster, "second", &token)?;
     wait_for_voters(&admin, &[1, 2]).await?;
+
     create_secret(&admin, "before").await?;
     let issued = admin.post("/api/v1/namespaces/default/serviceaccounts/default/token", &json!({"spec": {}})).await?;
     let account = issued.expect(201)?["status"]["token"].as_str().context("a token")?.to_owned();
     cli.run("operator endpoint set api.example").await?;
+
     cli.run(&format!("operator snapshot save {}/cp.quilt", dir.display())).await?;
-    // As an editor on Windows saves it.
+    // The key is saved as an editor on Windows saves it, with a byte order mark and CRLF.
     fs::write(dir.join("root.key"), format!("\u{feff}{}\r\n", fs::read_to_string(second.data_dir.join("root.key"))?))?;
+
     let lost =
         [(cluster.flag(1, "listen")?, cluster.flag(1, "peer-listen")?), (second.listen.clone(), second.peer.clone())];
     drop(second);
     cluster.kill(1).await?;
 
     let restore = "operator snapshot restore cp.quilt --root-key root.key --name own.example --data-dir";
-    says(&dir, &format!("{restore} second"), 5, "directory 'second' is not empty").await?;
+    expect_output(&dir, &format!("{restore} second"), 5, "directory 'second' is not empty").await?;
     let planned = quiltd(&dir, &format!("{restore} new --dry-run"), 0).await?;
     ensure!(planned.starts_with("would restore 'new' as replica 3") && !planned.contains("restored"), "{planned}");
     ensure!(!dir.join("new").exists(), "a dry run has written something");
-    says(&dir, &format!("{restore} new"), 0, "restored 'new'").await?;
+
+    expect_output(&dir, &format!("{restore} new"), 0, "restored 'new'").await?;
     ensure!(fs::read_to_string(dir.join("new/server.env"))?.contains("QUILTD_ID=3\n"));
 
     let restored = Standalone::start_at(dir.join("new"), &free_address(7)?, &free_address(7)?, &[])?;
@@ -95,6 +101,7 @@ async fn a_backup_and_the_root_key_are_enough() -> Result<()> {
     for name in ["api.example", "own.example"] {
         wait_for_name(Path::new(&cluster.manifest().ca), &restored.listen, name, true).await?;
     }
+
     let url = format!("https://{}", restored.listen);
     fs::write(&token, cli.run(&format!("token create --uses 2 --address {url}")).await?)?;
     let mut joined = Vec::new();
@@ -103,12 +110,15 @@ async fn a_backup_and_the_root_key_are_enough() -> Result<()> {
         joined.push(Standalone::start_at(dir.join(format!("joined-{n}")), &listen, &peer, &flags)?);
     }
     wait_for_voters(&client, &[3, 4, 5]).await?;
-    // Through a follower, which has to reach the restored replica at its new peer address.
+
+    // This read goes through a follower, which has to reach the restored replica at its new peer address.
     wait_for_secret(&admin, "before").await?;
+
     let container = json!({"name": "c", "image": "none", "command": ["/bin/true"]});
     let pod = json!({"metadata": {"name": "p"}, "spec": {"restartPolicy": "Never", "containers": [container]}});
     admin.post(PODS, &pod).await?.expect(201)?;
     admin.wait_until("the agent runs it", &format!("{PODS}/p"), |pod| pod["status"]["phase"] == "Succeeded").await?;
+
     cluster.passed();
     Ok(())
 }
@@ -121,17 +131,20 @@ async fn another_root_key_is_refused() -> Result<()> {
     let cli = Cli::of(&cluster, 1)?;
     let dir = cluster.directory().to_owned();
     let data = cluster.replica(1)?.data_dir.clone();
+
     until("identity names the root key", || async {
         ensure!(fs::read_to_string(data.join("identity"))?.contains("root_key = "), "not yet");
         Ok(())
     })
     .await?;
+
     let save = format!("operator snapshot save {}/cp.quilt", dir.display());
     cli.run(&save).await?;
     let earlier = fs::read(dir.join("cp.quilt"))?;
     create_secret(&cluster.admin(1)?, "before").await?;
     let (_, note) = cli.exits(&save, 0).await?;
     ensure!(note.contains("cp.quilt.previous") && fs::read(dir.join("cp.quilt.previous"))? == earlier, "{note}");
+
     let fingerprint = quiltd(&dir, "operator snapshot inspect cp.quilt -o jsonpath={.root_key}", 0).await?;
     ensure!(fs::read_to_string(data.join("identity"))?.contains(&format!("root_key = {}\n", fingerprint.trim())));
 
@@ -139,9 +152,9 @@ async fn another_root_key_is_refused() -> Result<()> {
     let peer = free_address(8)?;
     let restore = format!("operator snapshot restore cp.quilt --data-dir {}", data.display());
     let in_place = format!("{restore} --initial-cluster 1={peer} --name own.example");
-    says(&dir, &format!("{in_place} --dry-run"), 5, "stop the replica first").await?;
+    expect_output(&dir, &format!("{in_place} --dry-run"), 5, "stop the replica first").await?;
     cluster.kill(1).await?;
-    says(&dir, &format!("{restore} --yes --id 3 --initial-cluster 3={peer}"), 5, "hint: use --id 1").await?;
+    expect_output(&dir, &format!("{restore} --yes --id 3 --initial-cluster 3={peer}"), 5, "hint: use --id 1").await?;
 
     let right = fs::read(data.join("root.key"))?;
     fs::write(data.join("root.key"), "ab".repeat(32))?;
@@ -152,21 +165,24 @@ async fn another_root_key_is_refused() -> Result<()> {
         "operator snapshot verify cp.quilt --root-key other.key",
         "operator snapshot restore cp.quilt --root-key other.key --data-dir new",
     ] {
-        says(&dir, line, 5, &format!("not {}", fingerprint.trim())).await?;
+        expect_output(&dir, line, 5, &format!("not {}", fingerprint.trim())).await?;
     }
+
     let mut refused = Standalone::start_at(data.clone(), &listen, &peer, &[])?;
     ensure!(refused.expect_exit(5).await?.contains("is not the root key"));
     ensure!(contents(&data)? == before && !dir.join("new").exists(), "something was written");
 
     fs::write(data.join("root.key"), right)?;
-    says(&dir, &format!("{in_place} --yes"), 0, "added 127.0.0.8, own.example to the certificate").await?;
+    expect_output(&dir, &format!("{in_place} --yes"), 0, "added 127.0.0.8, own.example to the certificate").await?;
     let restored = Standalone::start_at(data, &listen, &peer, &[])?;
     wait_for_secret(&restored.admin(&cluster)?, "before").await?;
+
     cluster.passed();
     Ok(())
 }
 
-/// A backup of 0.2.0 names no key, and neither does its data: the key is tried on what is encrypted there.
+/// Neither a backup of release 0.2.0 nor its data names the root key, so a key is checked by decrypting something with
+/// it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_release_0_2_is_restored() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -176,20 +192,24 @@ async fn a_backup_of_release_0_2_is_restored() -> Result<()> {
         fs::copy(entry.path(), dir.join(entry.file_name()))?;
     }
     fs::write(dir.join("other.key"), "ab".repeat(32))?;
+
     let listen = free_address(9)?;
     let peer = free_address(9)?;
     let addresses = format!("--data-dir new --listen {listen} --peer-listen {peer}");
+
     let before = contents(dir)?;
     for line in ["verify cp.quilt", &format!("restore cp.quilt {addresses}")] {
-        says(dir, &format!("operator snapshot {line} --root-key other.key"), 5, "it does not decrypt").await?;
-        says(dir, &format!("operator snapshot {line} --root-key admin.key"), 1, "is not a root key").await?;
+        expect_output(dir, &format!("operator snapshot {line} --root-key other.key"), 5, "it does not decrypt").await?;
+        expect_output(dir, &format!("operator snapshot {line} --root-key admin.key"), 1, "is not a root key").await?;
     }
-    says(dir, "operator snapshot verify cp.quilt --root-key root.key", 0, "'root.key' is its root key").await?;
+    expect_output(dir, "operator snapshot verify cp.quilt --root-key root.key", 0, "'root.key' is its root key")
+        .await?;
     let without_cas = "operator snapshot restore without-cas.quilt --root-key root.key --data-dir new";
-    says(dir, without_cas, 5, "lacks the keys of the CAs").await?;
+    expect_output(dir, without_cas, 5, "lacks the keys of the CAs").await?;
     ensure!(contents(dir)? == before, "something was written");
+
     let restore = format!("operator snapshot restore cp.quilt --root-key root.key {addresses}");
-    says(dir, &restore, 0, "lacks the names of quiltd init --name").await?;
+    expect_output(dir, &restore, 0, "lacks the names of quiltd init --name").await?;
     let data = dir.join("new");
     ensure!(fs::read_to_string(data.join("server.env"))?.contains(&format!("QUILTD_PEER_LISTEN={peer}\n")));
 

@@ -1,4 +1,5 @@
-//! The scripts on a machine where something is missing: what they print, and that they change nothing without consent.
+//! Tests the scripts in `scripts/` on a machine that lacks programs: what they print, and that they change nothing
+//! without consent.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -8,10 +9,10 @@ use std::process::{Command, Output, Stdio};
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
-/// What every machine has, as far as the scripts use it.
+/// The programs that the scripts use and that every machine has.
 const USUAL: &[&str] = &["bash", "env", "dirname", "sed", "cat", "head", "cut", "mkdir"];
 
-/// A machine with these programs on its `PATH`.
+/// A simulated machine: a directory with the only programs on the scripts' `PATH`.
 struct Machine {
     directory: TempDir,
 }
@@ -21,11 +22,13 @@ impl Machine {
     fn bare() -> Result<Self> {
         let machine = Self { directory: tempfile::Builder::new().prefix("quiltd-machine-").tempdir()? };
         std::fs::create_dir(machine.path("bin"))?;
+
         let path = std::env::var_os("PATH").context("there is a PATH")?;
         for name in USUAL {
             let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file());
             symlink(found.with_context(|| format!("{name} is not on the PATH"))?, machine.path("bin").join(name))?;
         }
+
         machine.with("uname", "echo Plan9 pdp11")?.with("id", "echo 1000")?.with("apt-get", APT_GET)
     }
 
@@ -33,6 +36,7 @@ impl Machine {
     fn with_compilers() -> Result<Self> {
         let toolchain = include_str!("../../../rust-toolchain.toml");
         let channel = toolchain.lines().find_map(|line| line.strip_prefix("channel = ")).context("a channel is set")?;
+
         let machine = Self::bare()?.with("g++", "exit 0")?.with("make", "exit 0")?.with("python3", "exit 0")?;
         machine.with("cargo", "exit 0")?.with("rustc", &format!("echo rustc {channel} '(of today)'"))
     }
@@ -56,7 +60,7 @@ impl Machine {
             .env_clear()
             .env("PATH", self.path("bin"))
             .env("HOME", self.path("home"))
-            // It is looked for outside the `PATH`.
+            // The scripts look for libclang outside the `PATH`.
             .env("LIBCLANG_PATH", "/usr/lib")
             .env("CARGO_TARGET_DIR", self.path("target"))
             .env("LOG", self.path("log"))
@@ -65,7 +69,7 @@ impl Machine {
             .with_context(|| format!("{script} cannot be run"))
     }
 
-    /// The calls of `apt-get`.
+    /// Returns the logged calls of `apt-get`.
     fn installed(&self) -> String {
         std::fs::read_to_string(self.path("log")).unwrap_or_default()
     }
@@ -89,6 +93,7 @@ fn an_ordinary_user_gets_one_command() -> Result<()> {
                  --no-install-recommends {PACKAGES}\n"
             );
             let output = machine.run(script, arguments)?;
+
             ensure!(output.status.code() == Some(2) && stderr(&output) == expected, "{script}: {output:?}");
             ensure!(machine.installed().is_empty(), "{script} did: {}", machine.installed());
         }
@@ -96,7 +101,7 @@ fn an_ordinary_user_gets_one_command() -> Result<()> {
     Ok(())
 }
 
-/// The flags in a help text, except those of every command.
+/// Returns the long flags in a help text, except `--help`.
 fn flags(help: &str) -> BTreeSet<String> {
     let words = help.lines().filter_map(|line| line.split_whitespace().find(|word| word.starts_with('-')));
     words.filter(|word| word.starts_with("--") && *word != "--help").map(str::to_owned).collect()
@@ -111,6 +116,7 @@ fn help_needs_no_build() -> Result<()> {
         ensure!(output.status.success() && output.stderr.is_empty(), "{script}: {output:?}");
         ensure!(String::from_utf8(output.stdout)?.contains(&format!("./scripts/{script} [--yes]")), "{script}");
     }
+
     for script in ["bench", "first-hour", "vm"] {
         let output = machine.run(script, &["--help"])?;
         ensure!(output.status.success(), "{script}: {output:?}");
@@ -134,6 +140,7 @@ fn help_needs_no_build() -> Result<()> {
 fn root_is_asked() -> Result<()> {
     let machine = Machine::bare()?.with("id", "echo 0")?;
     let output = machine.run("dev", &[])?;
+
     ensure!(output.status.code() == Some(2) && stderr(&output).contains("Nothing was changed"), "{output:?}");
     ensure!(stderr(&output).contains(&format!("apt-get install --yes --no-install-recommends {PACKAGES}\n")));
     ensure!(machine.installed().is_empty(), "it did: {}", machine.installed());
@@ -147,6 +154,7 @@ fn announced_packages_are_installed() -> Result<()> {
     let sudo = r#"[ "$1" = --non-interactive ] && exit 0; exec "$@""#;
     for machine in [Machine::bare()?.with("id", "echo 0")?, Machine::bare()?.with("sudo", sudo)?] {
         let output = machine.run("dev", &["--yes", "--dir", "/nowhere"])?;
+
         let done = format!("update -qq\ninstall --yes --no-install-recommends {PACKAGES}\n");
         ensure!(machine.installed() == done, "{}", machine.installed());
         let end = "There is no Rust here, and none is fetched for Plan9 pdp11. Install it, then run this again.\n";
@@ -155,7 +163,8 @@ fn announced_packages_are_installed() -> Result<()> {
     Ok(())
 }
 
-/// Only root is offered the packages of containers, and only for a runtime that uses them. Without them dev starts too.
+/// Only root is offered the packages for containers, and only for a runtime that uses them. `scripts/dev` also starts
+/// without them.
 #[test]
 fn containers_are_installed_for_their_runtimes() -> Result<()> {
     for (user, arguments, is_offered, is_installed) in [
@@ -168,6 +177,7 @@ fn containers_are_installed_for_their_runtimes() -> Result<()> {
     ] {
         let machine = Machine::with_compilers()?.with("id", &format!("echo {user}"))?.with("runc", "exit 0")?;
         let output = machine.run("dev", &arguments.split(' ').collect::<Vec<_>>())?;
+
         let install = "install --yes --no-install-recommends containerd nftables iproute2 ";
         ensure!(output.status.success() && stderr(&output).contains(install) == is_offered, "{arguments}: {output:?}");
         ensure!(machine.installed().contains(install) == is_installed, "{arguments}: {}", machine.installed());
@@ -180,6 +190,7 @@ fn containers_are_installed_for_their_runtimes() -> Result<()> {
 fn other_systems_get_a_list_of_packages() -> Result<()> {
     let machine = Machine::bare()?;
     std::fs::remove_file(machine.path("bin/apt-get"))?;
+
     let output = machine.run("test", &["--yes"])?;
     ensure!(output.status.code() == Some(2) && stderr(&output).contains("Install their like"), "{output:?}");
     Ok(())

@@ -1,4 +1,5 @@
-//! Lists and watches with selectors on replicas whose state has changed in other ways than by their log.
+//! Tests lists and watches with label selectors on a replica whose state has changed by a snapshot or a restart,
+//! instead of by its Raft log. Its indexes of labels must still be right.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::client::{CONFIG_MAPS, Client};
@@ -7,7 +8,7 @@ use cluster_tests::wait::until;
 use cluster_tests::watch::{Event, Watch};
 use serde_json::{Value, json};
 
-/// Enough for a replica to build an index.
+/// Enough objects for a replica to build an index of labels.
 const OBJECTS: usize = 400;
 const GROUPS: usize = 20;
 
@@ -26,7 +27,8 @@ async fn relabel(client: &Client, round: usize) -> Result<u64> {
     Ok(revision.parse()?)
 }
 
-/// On each replica, a list by label has what the whole list has with that label, now and at an earlier revision.
+/// Checks on each replica that a list by label has exactly the matching objects of the whole list, now and at an
+/// earlier revision.
 async fn check_lists(cluster: &Cluster, earlier: u64) -> Result<()> {
     for id in cluster.ids() {
         let client = cluster.admin(id)?;
@@ -51,22 +53,25 @@ async fn selectors_hold_after_a_snapshot_and_a_restart() -> Result<()> {
         Cluster::launch(Plan { arguments, proxies: Some(ProxyPlan::default()), ..Plan::default() }).await?;
     let (leader, follower) = cluster.leader_and_follower().await?;
     let writer = cluster.admin(leader)?;
+
     let create = async |metadata: Value, bytes: usize| {
         writer.post(CONFIG_MAPS, &json!({"metadata": metadata, "data": {"a": "x".repeat(bytes)}})).await?.expect(201)
     };
     for number in 0..OBJECTS {
         create(json!({"name": format!("map-{number}"), "labels": {"group": (number % GROUPS).to_string()}}), 1).await?;
     }
+
     let before = relabel(&writer, 1).await?;
     check_lists(&cluster, before).await?;
     let held = Watch::open(&cluster.admin(follower)?, &select(0), &before.to_string()).await?;
 
     cluster.pause(follower)?;
-    // More than its connections hold for it.
+    // These writes are more than the socket buffers of the paused follower hold.
     for _ in 0..10 {
         let filler = create(json!({"generateName": "filler-"}), 1_000_000).await?;
         writer.delete(&format!("{CONFIG_MAPS}/{}", text(&filler["metadata"]["name"]))).await?.expect(200)?;
     }
+
     let missed = relabel(&writer, 2).await?;
     let last = cluster.status(leader).await?["last_log_index"].as_u64().context("a last index")?;
     until("the others have purged what the follower lacks", || async {
@@ -77,6 +82,7 @@ async fn selectors_hold_after_a_snapshot_and_a_restart() -> Result<()> {
         Ok(())
     })
     .await?;
+
     cluster.resume(follower)?;
     until("the follower has a snapshot", || async {
         ensure!(cluster.log(follower)?.contains("installed a snapshot"), "its log says nothing of one");
@@ -91,12 +97,14 @@ async fn selectors_hold_after_a_snapshot_and_a_restart() -> Result<()> {
     }
     relabel(&writer, 3).await?;
     let end = create(json!({"name": "end", "labels": {"group": "0"}}), 1).await?;
+
     let summarize = |events: &[Event]| events.iter().map(|event| (event.kind.clone(), event.revision())).collect();
     let mut seen: Vec<Vec<_>> = Vec::new();
     for watch in &mut watches {
         let has_ended = |events: &[Event]| events.last().is_some_and(|event| event.object == end);
         seen.push(watch.until("the last object", |events| has_ended(events).then(|| summarize(events))).await?);
     }
+
     ensure!(seen[0].first().is_some_and(|(_, revision)| *revision <= missed), "nothing was missed: {seen:?}");
     ensure!(seen.iter().all(|events| *events == seen[0]), "the replicas differ: {seen:?}");
     // A replica that has lost contact may end its watches, but leaves nothing out.
@@ -106,6 +114,7 @@ async fn selectors_hold_after_a_snapshot_and_a_restart() -> Result<()> {
     relabel(&writer, 4).await?;
     cluster.recover(&[follower]).await?;
     check_lists(&cluster, missed).await?;
+
     cluster.passed();
     Ok(())
 }

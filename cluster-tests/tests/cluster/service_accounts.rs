@@ -1,4 +1,5 @@
-//! A program in a Pod uses the API with the in-cluster configuration of its client, also after the leader has died.
+//! Tests service accounts: a program in a Pod uses the API with the in-cluster configuration of its client library,
+//! even after the leader has died.
 
 use std::path::Path;
 
@@ -33,8 +34,8 @@ subjects: [{kind: ServiceAccount, name: counter, namespace: default}]
 
 const COUNTER: &str = "/api/v1/namespaces/default/configmaps/counter";
 
-/// What the program has counted, as a replica shows it.
-async fn counted(cluster: &Cluster, id: u16, more_than: u64) -> Result<u64> {
+/// Waits until replica `id` shows that the program has counted beyond `more_than`, and returns the count.
+async fn wait_for_count(cluster: &Cluster, id: u16, more_than: u64) -> Result<u64> {
     let count = |map: &Value| text(&map["data"]["count"]).parse::<u64>().unwrap_or(0);
     let what = format!("the program counts beyond {more_than}");
     Ok(count(&cluster.admin(id)?.wait_until(&what, COUNTER, |map| count(map) > more_than).await?))
@@ -46,6 +47,7 @@ async fn a_program_in_a_pod_uses_the_api() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 1 }).await?;
     let (leader, follower) = cluster.leader_and_follower().await?;
     let kubectl = Kubectl::new(&cluster)?.through(cluster.replica(follower)?);
+
     kubectl.run_with(&["apply", "-f", "-"], ACCESS).await?;
     let python = Programs::new(&cluster, cluster.replica(follower)?)?.command("python", &[]);
     let python = python.as_std().get_program().to_str().context("a path in UTF-8")?.to_owned();
@@ -54,7 +56,8 @@ async fn a_program_in_a_pod_uses_the_api() -> Result<()> {
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "counter"},
         "spec": {"serviceAccountName": "counter", "containers": [container], "terminationGracePeriodSeconds": 1}});
     kubectl.run_with(&["create", "-f", "-"], &pod.to_string()).await?;
-    let before = counted(&cluster, follower, 3).await?;
+
+    let before = wait_for_count(&cluster, follower, 3).await?;
     until("kubectl top shows the node and the Pod", || async {
         let pods = kubectl.run(&["top", "pod", "counter", "--containers", "--no-headers"]).await?;
         let nodes = kubectl.run(&["top", "nodes", "--no-headers"]).await?;
@@ -66,8 +69,8 @@ async fn a_program_in_a_pod_uses_the_api() -> Result<()> {
 
     cluster.kill(leader).await?;
     cluster.leader().await?;
-    let count = counted(&cluster, follower, before + 3).await?;
-    counted(&cluster, follower, count + 3).await?;
+    let count = wait_for_count(&cluster, follower, before + 3).await?;
+    wait_for_count(&cluster, follower, count + 3).await?;
 
     // A token for a program outside of the cluster works on every replica, and ends on all of them at once.
     let token = kubectl.run(&["create", "token", "counter", "--duration=10m"]).await?.trim().to_owned();
@@ -76,11 +79,13 @@ async fn a_program_in_a_pod_uses_the_api() -> Result<()> {
         with_token(id)?.get(COUNTER).await?.expect(200)?;
         with_token(id)?.get("/api/v1/namespaces/default/secrets").await?.expect(403)?;
     }
+
     kubectl.run(&["delete", "serviceaccount", "counter"]).await?;
     for id in cluster.running() {
         let refused: Value = with_token(id)?.get(COUNTER).await?.expect(401)?;
         ensure!(refused["reason"] == "Unauthorized", "{refused}");
     }
+
     cluster.passed();
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! `quiltd setup`, `quiltd login` and configuration files, on the hosts of the manual's pages. `packages.rs` has them
-//! under the real systemd.
+//! Tests `quiltd setup`, `quiltd login` and configuration files. The scripts run like the manual's pages, on stand-in
+//! hosts that are directories (`../hosts/N`). `packages/on_hosts.rs` tests these commands under the real systemd.
 
 use anyhow::Result;
 use cluster_tests::{pages, reader};
@@ -10,6 +10,7 @@ const REFUSED: &str = r#"refused() {
     cat error; [ $code = "$1" ]; grep -qF -- "$2" error
 }"#;
 
+/// Sets up a replica on host 1, and keeps the tokens that it prints in `$tokens`.
 const FIRST_REPLICA: &str = "tokens=$(ssh -n root@10.0.0.1 sh dist/install.sh server)";
 
 async fn run(scripts: &[&str]) -> Result<()> {
@@ -122,7 +123,7 @@ async fn a_reload_applies_the_log_level_and_survives_a_wrong_file() -> Result<()
     run(&[FIRST_REPLICA, script]).await
 }
 
-/// A service could not open the files that root has written.
+/// The service's user could not open files that belong to root.
 #[tokio::test]
 #[ignore = "needs root, kubectl"]
 async fn commands_of_root_leave_the_data_to_its_owner() -> Result<()> {

@@ -1,4 +1,5 @@
-//! Names that all replicas share are in every serving certificate, as a real client checks it.
+//! Tests the shared names of the control plane: DNS names that are in the serving certificate of every replica. kubectl
+//! checks the certificates, as a real client.
 
 use std::path::Path;
 
@@ -18,6 +19,7 @@ async fn is_accepted(ca: &Path, address: &str, name: &str) -> Result<bool> {
     kubectl.args(["--kubeconfig=/dev/null", "--token=none", "--tls-server-name", name, "--certificate-authority"]);
     let output = kubectl.arg(ca).args(["--server", &format!("https://{address}"), "get", "--raw=/livez"]).output();
     let output = output.await?;
+
     let error = String::from_utf8_lossy(&output.stderr);
     let is_refused = error.contains("x509: certificate is valid for");
     ensure!(output.status.success() || is_refused || error.contains("logged in"), "{error}");
@@ -32,7 +34,7 @@ pub(crate) async fn wait_for_name(ca: &Path, address: &str, name: &str, accepted
     .await
 }
 
-/// A running replica gets a name and loses it again; one that joins has it from its first answer on.
+/// A running replica gets a name and loses it again. A replica that joins has the name from its first answer on.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]
 async fn a_name_is_set_and_removed() -> Result<()> {
@@ -41,6 +43,7 @@ async fn a_name_is_set_and_removed() -> Result<()> {
     let cli = Cli::of(&cluster, 1)?;
     let ca = Path::new(&cluster.manifest().ca);
     let first = cluster.replica(1)?.api.replace("https://", "");
+
     ensure!(is_accepted(ca, &first, "10.96.0.1").await?, "Pods cannot use the Service kubernetes");
     ensure!(!is_accepted(ca, &first, "api.example").await?);
 
@@ -49,6 +52,7 @@ async fn a_name_is_set_and_removed() -> Result<()> {
     cli.run("operator endpoint add *.apps.example").await?;
     wait_for_name(ca, &first, "api.example", true).await?;
     wait_for_name(ca, &first, "a.apps.example", true).await?;
+
     let anonymous = cluster.admin(1)?.with(Credential::None);
     ensure!(anonymous.get("/api/admin/endpoint").await?.expect(200)?["url"] == "https://api.example:443");
     anonymous.post("/api/admin/endpoint/names", &json!({"name": "other"})).await?.expect(401)?;
@@ -64,20 +68,23 @@ async fn a_name_is_set_and_removed() -> Result<()> {
     cli.is_refused("operator endpoint add https://a", 2, "invalid value", "").await?;
     cli.is_refused("operator endpoint remove other --yes", 3, "other is not a shared name", "quiltd").await?;
     cli.is_refused("operator endpoint remove api.example", 5, "no terminal", "add --yes").await?;
+
     cli.run("operator endpoint remove api.example --dry-run").await?;
     cli.run("operator endpoint remove api.example --yes").await?;
     for address in [&first, &joined.listen] {
         wait_for_name(ca, address, "api.example", false).await?;
         ensure!(is_accepted(ca, address, "a.apps.example").await?, "another name was taken out");
     }
+
     let left = anonymous.get("/api/admin/endpoint").await?.expect(200)?;
     ensure!(left["url"].is_null() && left["names"] == json!(["*.apps.example"]), "{left}");
+
     cluster.passed();
     Ok(())
 }
 
-/// `init --name` reaches the state, and so a replica that is restored from a backup. `server --name` counts at every
-/// start, and only for that replica.
+/// A name from `init --name` is stored in the state, and so reaches a replica that is restored from a backup. A name
+/// from `server --name` applies at every start, and only to that replica.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]
 async fn the_names_of_init_are_shared() -> Result<()> {
@@ -87,8 +94,10 @@ async fn the_names_of_init_are_shared() -> Result<()> {
     let peer = free_address(1)?;
     quiltd(dir, &format!("init --initial-cluster 1={peer} --name api.example --out cp"), 0).await?;
     let ca = dir.join("cp/ca.crt");
+
     let first = Standalone::start_at(dir.join("cp/replica-1"), &listen, &peer, &["--name", "own.example"])?;
     wait_for_name(&ca, &listen, "own.example", true).await?;
+
     let key = Credential::Bearer(std::fs::read_to_string(dir.join("cp/admin.key"))?);
     let admin = Client::new(&format!("https://{listen}"), &std::fs::read_to_string(&ca)?, key)?;
     until("a name is added", || async {
@@ -97,6 +106,7 @@ async fn the_names_of_init_are_shared() -> Result<()> {
         Ok(())
     })
     .await?;
+
     let save = format!("operator snapshot save cp.quilt --address {listen} --ca cp/ca.crt --token-file cp/admin.key");
     let restore = "operator snapshot restore cp.quilt --root-key cp/root.key";
     until("a backup has the CAs", || async {
@@ -104,6 +114,7 @@ async fn the_names_of_init_are_shared() -> Result<()> {
         quiltd(dir, &format!("{restore} --data-dir new --peer-advertise cp-9.example:7443"), 0).await
     })
     .await?;
+
     drop(first);
     let restored = Standalone::start(dir.join("new"), &[])?;
     wait_for_name(&ca, &restored.listen, "api.example", true).await?;

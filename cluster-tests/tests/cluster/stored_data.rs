@@ -1,4 +1,6 @@
-//! The data that each earlier release has left on disk is served by this one.
+//! Tests that this release serves the data that each earlier release has left on disk. `cluster-tests/fixtures/COMMIT/`
+//! has the archived data directories and backups of the release with that commit, and JSON files with the answers to
+//! expect from them.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -44,6 +46,7 @@ fn unpack_archive(archive: &Path, dir: &Path) -> Result<()> {
     let parent = dir.parent().context("it is in a directory")?;
     extract(archive, parent)?;
     std::fs::rename(parent.join("d"), dir)?;
+
     let path = dir.join("ports.json");
     let mut ports: BTreeMap<String, Vec<u16>> = serde_json::from_slice(&std::fs::read(&path)?)?;
     let before = ports.get("peer").context("replicas know each other by ports")?.clone();
@@ -53,6 +56,7 @@ fn unpack_archive(archive: &Path, dir: &Path) -> Result<()> {
         *taken = free.to_vec();
     }
     std::fs::write(&path, serde_json::to_vec(&ports)?)?;
+
     let now = ports.get("peer").context("as before")?;
     let moved: Vec<(String, String)> =
         before.iter().zip(now).map(|(old, new)| (format!("127.0.0.1:{old}"), format!("127.0.0.1:{new}"))).collect();
@@ -67,30 +71,33 @@ fn unpack_archive(archive: &Path, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Changes the members' addresses, whose ports may be in use now.
+/// Changes the addresses of the Raft members in a data directory, since their old ports may be in use now.
 fn readdress(data: &Path, moved: &[(String, String)]) -> Result<()> {
     let identity = Home::identity_of(data)?.context("it holds a replica")?;
     let home = Home::open(data, identity)?;
     let machine = home.state.get(Family::Meta, row::MACHINE)?.context("it has a state")?;
     let mut machine = MachineState::decode(machine)?;
+
     let mut members = machine.membership.to_vec();
     for (old, new) in moved {
-        // The record contains lengths, so both must be equal.
+        // The encoded record contains lengths, so the new address must be as long as the old one.
         ensure!(old.len() == new.len(), "{old} cannot become {new}");
         let at = members.windows(old.len()).position(|text| text == old.as_bytes());
         let at = at.with_context(|| format!("{old} is no member's address"))?;
         members.splice(at..at + old.len(), new.bytes());
     }
+
     machine.membership = Bytes::from(members);
     let mut batch = Batch::default();
     batch.put(Family::Meta, row::MACHINE, machine.encode_to_vec());
     home.state.write(&batch)?;
     home.state.flush()?;
+
     let lines = moved.iter().zip(1..).map(|((_, new), id)| format!("{id} {new}\n"));
     Ok(std::fs::write(data.join("members"), lines.collect::<String>())?)
 }
 
-/// The API path of an object.
+/// Returns the API path of an object.
 fn path(kind: &str, namespace: &str, name: &str) -> Result<String> {
     let (group, plural) = match kind {
         "ClusterRole" => ("apis/rbac.authorization.k8s.io/v1", "clusterroles"),
@@ -125,15 +132,15 @@ pub(crate) async fn wait_for_level(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// All objects of release 873ac71 are served by three replicas of this release from its data. Writes work, and the
-/// feature level rises, and the default roles get their rules. Quotas without an effect in that
-/// release apply now.
+/// Three replicas of this release serve all objects in the data of release 0.1. Writes work, the feature level rises,
+/// and the default roles get their rules. Quotas, which had no effect in that release, apply now.
 #[tokio::test]
 async fn data_of_release_0_1_is_served() -> Result<()> {
     let expected: BTreeMap<String, Value> =
         serde_json::from_slice(&std::fs::read(fixture("873ac71", "expected.json"))?)?;
     ensure!(expected.len() == 67, "{} objects are expected", expected.len());
     let cluster = Cluster::launch(Plan { fill: Some(|dir| unpack("873ac71", dir)), ..Plan::default() }).await?;
+
     for id in cluster.ids() {
         let client = cluster.admin(id)?;
         for (name, was) in &expected {
@@ -142,28 +149,33 @@ async fn data_of_release_0_1_is_served() -> Result<()> {
             };
             let found = client.get(&path(kind, namespace, object)?).await?.expect(200).context(name.clone())?;
             ensure!(found["metadata"]["uid"] == was["uid"], "{name} is another object: {found}");
-            // Only for objects that no controller changes.
+            // The fixture has a resource version only for objects that no controller changes.
             if !was["rv"].is_null() {
                 ensure!(found["metadata"]["resourceVersion"] == was["rv"], "{name} has changed: {found}");
                 ensure!(found["data"] == was["data"], "{name} holds something else: {found}");
             }
         }
+
         let made = client.create_config_map(&format!("by-{id}")).await?;
         ensure!(made["metadata"]["uid"].is_string(), "{made}");
     }
+
     wait_for_level(&cluster).await?;
     let admin = cluster.admin(1)?;
     let has_rules = |role: &Value| elements(&role["rules"]).next().is_some();
     admin.wait_until("the default roles have rules", &path("ClusterRole", "", "view")?, has_rules).await?;
+
     let status = admin.get("/api/admin/status?inactive=true").await?.expect(200)?;
     let kinds = status["inactive"]["kinds"].as_array().context("it was asked for")?;
     ensure!(kinds.iter().all(|counted| counted["kind"] != "ResourceQuota"), "{}", status["inactive"]);
     let is_counted = |quota: &Value| quota["status"]["used"].is_object();
     admin.wait_until("the usage of a quota is counted", &path("ResourceQuota", "team-a", "q")?, is_counted).await?;
+
     cluster.passed();
     Ok(())
 }
 
+/// The content of a fixture's `expected*.json`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Expected {
@@ -175,7 +187,7 @@ struct Expected {
 #[serde(deny_unknown_fields)]
 struct StoredCredential {
     token: Option<String>,
-    /// Only the tokens of nodes have one.
+    /// The header in which the token is sent. Only the tokens of nodes have one.
     header: Option<String>,
     /// A client certificate with its key.
     pem: Option<String>,
@@ -211,14 +223,15 @@ struct Check {
     status: u16,
     #[serde(default)]
     headers: BTreeMap<String, String>,
-    /// Parts that the answer must have, and must not have.
+    /// A part that the answer must have, see [`has_part`].
     has: Option<Value>,
+    /// A part that the answer must not have.
     lacks: Option<Value>,
     /// The whole answer.
     text: Option<String>,
-    /// Set if the answer needs time to become right.
+    /// Set if the request is repeated until the answer is right.
     wait: Option<u64>,
-    /// When the data that it asks for is no longer kept, in seconds since 1970.
+    /// When the requested data expires, in seconds since 1970. The check is skipped afterwards.
     ends: Option<u64>,
     #[serde(default)]
     why: String,
@@ -231,11 +244,13 @@ impl Check {
             let content_type = self.content_type.as_deref().unwrap_or("application/json");
             request = request.header("content-type", content_type).body(body.to_string());
         }
+
         let response = request.send().await?;
         let status = response.status();
         let headers = response.headers().clone();
         let text = response.text().await?;
         let answer = serde_json::from_str(&text).unwrap_or_default();
+
         let is_right = status == self.status
             && self.headers.iter().all(|(name, value)| headers.get(name).is_some_and(|found| found == value))
             && self.has.as_ref().is_none_or(|part| has_part(&answer, part))
@@ -246,7 +261,8 @@ impl Check {
     }
 }
 
-/// Objects may have more fields than `part`. Lists have as many items, in any order.
+/// Whether `whole` matches `part`. Objects may have more fields than `part`. Lists must have as many items, in any
+/// order.
 fn has_part(whole: &Value, part: &Value) -> bool {
     match (whole, part) {
         (Value::Object(_), Value::Object(fields)) => fields.iter().all(|(name, part)| has_part(&whole[name], part)),
@@ -269,8 +285,8 @@ async fn run_command(arguments: &[String], credential: &StoredCredential, replic
     cli.run(&arguments.join(" ")).await.map(drop)
 }
 
-/// Sends the requests of a file, of which there must be `count`. Each read goes to all replicas, and writes to one after
-/// the other.
+/// Runs the checks of a file, of which there must be `count`. Each read goes to all replicas, and each write to the
+/// next replica in turn.
 async fn check_answers(file: &Path, count: usize, replicas: &[&str], ca: &str) -> Result<()> {
     let Expected { credentials, checks } = serde_json::from_slice(&std::fs::read(file)?)?;
     ensure!(checks.len() == count, "{} has {} checks", file.display(), checks.len());
@@ -293,7 +309,9 @@ async fn check_answers(file: &Path, count: usize, replicas: &[&str], ca: &str) -
         }
         if let Some(arguments) = &check.command {
             let result = run_command(arguments, stored, replicas, ca).await;
-            wrong.extend(result.err().map(|error| format!("{error:#}")));
+            if let Err(error) = result {
+                wrong.push(format!("{error:#}"));
+            }
             continue;
         }
 
@@ -303,7 +321,9 @@ async fn check_answers(file: &Path, count: usize, replicas: &[&str], ca: &str) -
                 Some(_) => until("the answer is right", || check.run(client)).await,
                 None => check.run(client).await,
             };
-            wrong.extend(result.err().map(|error| format!("{error:#}")));
+            if let Err(error) = result {
+                wrong.push(format!("{error:#}"));
+            }
         }
     }
 
@@ -311,20 +331,24 @@ async fn check_answers(file: &Path, count: usize, replicas: &[&str], ca: &str) -
     Ok(())
 }
 
-/// Objects, credentials, field managers, allocations and running workloads are as they were, also after the feature level
-/// has risen, unless it is held.
+/// Starts a cluster on the data that `fill` unpacks, and checks that objects, credentials, field managers, allocations
+/// and running workloads are as they were. Unless the data holds its feature level, this first waits until the level
+/// has risen.
 async fn check_data(fill: fn(&Path) -> Result<()>, expected: &Path, count: usize, is_held: bool) -> Result<()> {
     let shape = Shape { replicas: 3, agents: 1 };
     let cluster = Cluster::launch(Plan { shape, fill: Some(fill), ..Plan::default() }).await?;
     if !is_held {
         wait_for_level(&cluster).await?;
     }
-    // Launching has lifted them.
+
+    // `Cluster::launch` has turned the rate limits off.
     for id in cluster.ids() {
         cluster.admin(id)?.patch("/api/admin/limits", &json!({"enabled": true})).await?.expect(200)?;
     }
+
     let replicas: Vec<&str> = cluster.manifest().replicas.iter().map(|replica| replica.api.as_str()).collect();
     check_answers(expected, count, &replicas, cluster.ca_pem()).await?;
+
     cluster.passed();
     Ok(())
 }
@@ -416,6 +440,7 @@ async fn add_ons_and_volume_backups_of_release_0_4_are_used() -> Result<()> {
 
     let replicas: Vec<&str> = cluster.manifest().replicas.iter().map(|replica| replica.api.as_str()).collect();
     check_answers(&fixture("a88c1f7", "expected-outside.json"), 9, &replicas, cluster.ca_pem()).await?;
+
     cluster.passed();
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `quiltd operator debug` and `quiltd operator log-level`.
+//! Tests the commands that collect data for a bug report: `quiltd operator debug` and `quiltd operator log-level`.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -20,11 +20,14 @@ const LOG_LEVEL: &str = "/api/admin/log-level";
 async fn save_archive(cluster: &Cluster, cli: &Cli) -> Result<BTreeMap<String, String>> {
     let directory = tempfile::tempdir_in(cluster.directory())?;
     let file = directory.path().join("debug.tar.gz").display().to_string();
+
     cli.run(&format!("operator debug {file} --interval 10ms")).await?;
     ensure!(std::fs::metadata(&file)?.permissions().mode() & 0o777 == 0o600);
     cli.is_refused(&format!("operator debug {file}"), 5, &format!("'{file}' exists"), "name a new file").await?;
+
     let listed = cli.shell(&format!("tar -xvzf {file} -C {}", directory.path().display())).await?;
     ensure!(listed.status.success(), "{listed:?}");
+
     let read = |path: &str| {
         let (_, name) = path.split_once('/').context("all files are in one directory")?;
         Ok((name.to_owned(), std::fs::read_to_string(directory.path().join(path))?))
@@ -32,10 +35,11 @@ async fn save_archive(cluster: &Cluster, cli: &Cli) -> Result<BTreeMap<String, S
     String::from_utf8(listed.stdout)?.lines().map(read).collect()
 }
 
-/// Writes objects and creates keys, and returns all that must stay secret.
+/// Writes objects and creates keys, and returns every value that must not appear in a log or an archive.
 async fn plant_secrets(cluster: &Cluster, cli: &Cli) -> Result<Vec<String>> {
     let admin = cluster.admin(1)?;
     let kubectl = Kubectl::new(cluster)?;
+
     let value = "planted-value-7c1e0b";
     let literal = format!("--from-literal=password={value}");
     kubectl.run(&["create", "secret", "generic", "planted", &literal]).await?;
@@ -46,6 +50,7 @@ async fn plant_secrets(cluster: &Cluster, cli: &Cli) -> Result<Vec<String>> {
     let invalid = admin.post(CONFIG_MAPS, &json!({"metadata": {"name": "invalid"}, "data": value})).await?;
     ensure!(invalid.status.is_client_error());
     kubectl.run(&["delete", "secret,configmap", "planted"]).await?;
+
     let keys = [
         cluster.manifest().admin_token.clone(),
         cluster.manifest().api_key.clone(),
@@ -59,6 +64,7 @@ async fn plant_secrets(cluster: &Cluster, cli: &Cli) -> Result<Vec<String>> {
     for key in &keys {
         admin.with(Credential::Bearer(key.clone())).get(CONFIG_MAPS).await?;
     }
+
     let data_dir = cluster.replica(1)?.data_dir.display();
     let files = cli.shell(&format!("grep -rhoE --include='*.key' '[A-Za-z0-9+/]{{40,}}' {data_dir}")).await?.stdout;
     let files: Vec<String> = String::from_utf8(files)?.lines().map(str::to_owned).collect();
@@ -67,7 +73,7 @@ async fn plant_secrets(cluster: &Cluster, cli: &Cli) -> Result<Vec<String>> {
 }
 
 /// Looks for each secret as text, in Base64, in hexadecimal digits, and as Rust prints bytes.
-fn check_has_none(name: &str, text: &str, secrets: &[String]) -> Result<()> {
+fn check_has_no_secrets(name: &str, text: &str, secrets: &[String]) -> Result<()> {
     for secret in secrets {
         let hex = secret.bytes().map(|byte| format!("{byte:02x}")).collect();
         let numbers = format!("{:?}", secret.as_bytes()).replace(['[', ']'], "");
@@ -89,17 +95,24 @@ async fn the_archive_has_no_secrets() -> Result<()> {
     cluster.wait_for_features().await?;
     let cli = Cli::of(&cluster, 1)?;
     cli.run("operator log-level trace").await?;
+
     let secrets = plant_secrets(&cluster, &cli).await?;
     let archive = save_archive(&cluster, &cli).await?;
+
     for (name, text) in &archive {
-        check_has_none(name, text, &secrets)?;
+        check_has_no_secrets(name, text, &secrets)?;
     }
+
     let saved = &archive["replica-1/log.jsonl"];
     let log = cluster.log(1)?;
-    check_has_none("the log", &log, &secrets)?;
-    ensure!(saved.contains("replica is starting") && saved.contains("+ pods default/planted"), "{saved}");
+    check_has_no_secrets("the log", &log, &secrets)?;
+    ensure!(saved.contains("replica is starting"), "{saved}");
+    ensure!(saved.contains("+ pods default/planted"), "{saved}");
+
     let library = r#""target":"h2::codec"#;
-    ensure!(log.contains(library) && !saved.contains(library) && !log.contains(r#""target":"h2::hpack"#));
+    ensure!(log.contains(library));
+    ensure!(!saved.contains(library));
+    ensure!(!log.contains(r#""target":"h2::hpack"#));
     ensure!(saved.lines().all(|line| serde_json::from_str::<Value>(line).is_ok()));
     ensure!(archive["replica-1/config.txt"].contains("h2::codec=debug"));
 
@@ -113,11 +126,12 @@ async fn the_archive_has_no_secrets() -> Result<()> {
         client.put(LOG_LEVEL, &json!({"level": "off", "ttl_secs": 1})).await?.expect(code)?;
         client.delete(LOG_LEVEL).await?.expect(code)?;
     }
+
     cluster.passed();
     Ok(())
 }
 
-/// The client knows one address, and has never seen a ready replica.
+/// The client knows the address of one replica, and has never seen a ready replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn both_commands_work_without_a_leader() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 5, agents: 0 }).await?;
@@ -126,18 +140,20 @@ async fn both_commands_work_without_a_leader() -> Result<()> {
     let endpoints = "/api/v1/namespaces/default/endpoints/kubernetes";
     admin.wait_until("all replicas are advertised", endpoints, |all| all["subsets"][4].is_object()).await?;
     cluster.admin(2)?.wait_for(endpoints, 200).await?;
+
     cluster.kill_all(&[3, 4, 5]).await?;
     admin.wait_for("/readyz", 500).await?;
 
     let (table, warnings) = cli.exits("operator log-level debug --for 1h", 0).await?;
-    ensure!(
-        table.matches(" debug ").count() == 2 && warnings.matches("does not answer").count() == 3,
-        "{table}{warnings}"
-    );
+    ensure!(table.matches(" debug ").count() == 2, "{table}{warnings}");
+    ensure!(warnings.matches("does not answer").count() == 3, "{table}{warnings}");
+
     cluster.process(2)?.wait_for_output("ping failed").await?;
+
     let archive = save_archive(&cluster, &cli).await?;
     let index: Value = serde_json::from_str(&archive["index.json"])?;
-    ensure!(index["replicas"] == json!([1, 2]) && index["errors"].as_array().map(Vec::len) == Some(3), "{index}");
+    ensure!(index["replicas"] == json!([1, 2]), "{index}");
+    ensure!(index["errors"].as_array().map(Vec::len) == Some(3), "{index}");
     ensure!(archive.len() == 13, "{:?}", archive.keys());
     ensure!(serde_json::from_str::<Value>(&archive["replica-2/status.json"])?["id"] == 2);
     for (name, text) in [("log.jsonl", "ping failed"), ("metrics-2.txt", "quiltd_alarms"), ("log-level.json", "debug")]
@@ -148,10 +164,11 @@ async fn both_commands_work_without_a_leader() -> Result<()> {
     // A new level replaces the earlier one, and ends by itself.
     cli.run("operator log-level quilt_raft=trace --for 1s --replica 2").await?;
     cluster.process(2)?.wait_for_output("the temporary log level has ended").await?;
+
     let count = |id| anyhow::Ok(cluster.log(id)?.matches("ping failed").count());
     let before = (count(1)?, count(2)?);
     until("replica 1 still logs", || async { (count(1)? > before.0 + 9).then_some(()).context("not yet") }).await?;
-    // Those of one round may have been on their way.
+    // One round of pings to the three dead replicas may have been under way when the level ended.
     ensure!(count(2)? <= before.1 + 3, "replica 2 still logs at the temporary level");
     ensure!(!cli.run("operator log-level --reset").await?.contains("debug"));
 

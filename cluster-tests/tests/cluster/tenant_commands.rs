@@ -1,4 +1,5 @@
-//! What a tenant does every day, from the command line: nodes, workloads, placements and manifests.
+//! Tests the commands that a tenant uses every day: for nodes, workloads, placements (a workload's replicas) and
+//! manifests.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout};
 
-/// The command line with the key of the tenant that owns the cluster `default`.
+/// Returns the command line with the key of the tenant that owns the cluster `default`.
 fn tenant(cluster: &Cluster, replica: u16) -> Result<Cli> {
     Ok(Cli::of(cluster, replica)?.with_key(&Path::new(&cluster.manifest().ca).with_file_name("api.key")))
 }
@@ -28,6 +29,7 @@ async fn a_workload_is_run_from_the_command_line() -> Result<()> {
 
     let created = cli.run("workload create web --replicas 2 --env MODE=test --env OLD=1 --wait -- sleep 3600").await?;
     ensure!(created.lines().nth(1).is_some_and(|row| row.starts_with("web") && row.contains("2/2")), "{created}");
+
     cli.run("workload update web --replicas 3 --env MODE=live --env OLD- --wait").await?;
     let spec: Value = serde_json::from_str(&cli.run("workload get web -o jsonpath={.spec}").await?)?;
     ensure!(spec["replicas"] == 3 && spec["environment"] == serde_json::json!({"MODE": "live"}), "{spec}");
@@ -36,6 +38,7 @@ async fn a_workload_is_run_from_the_command_line() -> Result<()> {
     cli.run("node cordon node-2").await?;
     ensure!(cli.run("node get node-2").await?.contains("ready, cordoned"));
     cli.run("node uncordon node-2").await?;
+
     cli.run("node drain node-1 --wait").await?;
     ensure!(cli.run("placement list --node node-1").await?.lines().count() == 1, "node-1 is not empty");
     let moved = cli.run("placement list --workload web --node node-2").await?;
@@ -47,11 +50,13 @@ async fn a_workload_is_run_from_the_command_line() -> Result<()> {
     cli.run(&format!("workload create copy --replicas 1 -f {}", copy.display())).await?;
     let names = cli.run("workload list -o name").await?;
     ensure!(names == "copy\nweb", "{names}");
+
     cli.is_refused("workload delete web", 5, "no terminal to ask", "add --yes").await?;
     cli.run("workload delete web copy --yes").await?;
     ensure!(cli.run("workload list").await?.lines().count() == 1, "a workload is left");
     cli.run("node delete node-2 --yes").await?;
     ensure!(cli.run("node list -o name").await? == "node-1");
+
     cluster.passed();
     Ok(())
 }
@@ -64,9 +69,11 @@ async fn a_dry_run_counts_and_deletes_nothing() -> Result<()> {
     std::fs::write(&key, admin.run("tenant create acme -o jsonpath={.api_key}").await?)?;
     let acme = admin.with_key(&key);
     let id = acme.run("cluster create prod --pod-cidr 10.42.0.0/16 --node-cidr-prefix 24 -o jsonpath={.id}").await?;
+
     let node = serde_json::json!({"metadata": {"name": "only"}});
     let client = cluster.admin(1)?.with(Credential::Bearer(std::fs::read_to_string(&key)?));
     client.post(&format!("/clusters/{id}/api/v1/nodes"), &node).await?.expect(201)?;
+
     for (cli, line, counts) in [
         (&acme, "cluster delete prod", "(1 node, 4 namespaces, 0 pods)"),
         (&admin, "tenant delete acme", "(1 cluster, "),
@@ -78,8 +85,10 @@ async fn a_dry_run_counts_and_deletes_nothing() -> Result<()> {
         })
         .await?;
     }
+
     ensure!(acme.run("cluster list").await?.contains("prod"));
     admin.is_refused("tenant delete default --dry-run", 1, "the built-in tenant cannot be deleted", "").await?;
+
     cluster.passed();
     Ok(())
 }
@@ -91,6 +100,7 @@ async fn the_environment_of_dev_is_enough() -> Result<()> {
     let env = Path::new(&cluster.manifest().ca).with_file_name("env");
     let line = format!(". '{}'; quiltd tenant list; quiltd cluster list; quiltd node list", env.display());
     let output = Cli::of(&cluster, 1)?.shell(&line).await?;
+
     ensure!(output.status.success(), "{output:?}");
     cluster.passed();
     Ok(())
@@ -129,7 +139,7 @@ async fn failures_say_what_to_do() -> Result<()> {
     Ok(())
 }
 
-/// The lines of a watch.
+/// A running `quiltd … watch`, whose output is read line by line.
 struct Watch {
     process: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -142,7 +152,7 @@ impl Watch {
         Ok(Self { process, lines })
     }
 
-    /// Reads up to the line that `is_wanted`.
+    /// Reads up to the first line that `is_wanted` accepts.
     async fn until(&mut self, what: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<()> {
         let reading = async {
             while let Some(line) = self.lines.next_line().await? {
@@ -171,18 +181,21 @@ async fn a_watch_survives_its_replica_and_the_leader() -> Result<()> {
     let (leader, own) = cluster.leader_and_follower().await?;
     let mut watch = Watch::start(&tenant(&cluster, own)?.with_all_replicas(&cluster), "placement watch -o json")?;
     let cli = tenant(&cluster, leader)?.with_all_replicas(&cluster);
-    let is = |event: &Value, state: &str| event["object"]["state"] == state;
+    let has_state = |event: &Value, state: &str| event["object"]["state"] == state;
+
     cli.run("workload create web -- sleep 3600").await?;
-    watch.until("running placement", |event| is(event, "running")).await?;
+    watch.until("running placement", |event| has_state(event, "running")).await?;
 
     cluster.kill(own).await?;
     cli.run("workload delete web --yes").await?;
     watch.until("deletion after the loss of its replica", |event| event["event"] == "deleted").await?;
+
     cluster.recover(&[own]).await?;
     let leader = cluster.leader().await?;
     cluster.kill(leader).await?;
     cli.run("workload create late -- sleep 3600").await?;
-    watch.until("running placement after the loss of the leader", |event| is(event, "running")).await?;
+    watch.until("running placement after the loss of the leader", |event| has_state(event, "running")).await?;
+
     watch.interrupt().await?;
     cluster.passed();
     Ok(())
@@ -200,13 +213,16 @@ async fn manifests_are_applied_from_files() -> Result<()> {
         let text = format!("apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: {name}\ndata: {{a: \"{value}\"}}");
         std::fs::write(files.join(file), text)
     };
+
     write("a.yaml", "one", "1")?;
     write("b.yaml", "two", "1")?;
     let with_files = |command: &str| format!("{command} -f {} --application shop", files.display());
     let apply = with_files("apply");
     let diff = with_files("diff");
+
     let (differences, _) = cli.exits(&diff, 1).await?;
     ensure!(differences == "create configmap/one in default\ncreate configmap/two in default\n", "{differences}");
+
     cli.run(&format!("{apply} --dry-run")).await?;
     ensure!(cli.run(&apply).await? == "configmap/one created\nconfigmap/two created");
     ensure!(cli.run(&diff).await?.is_empty() && cli.run(&apply).await?.ends_with("configmap/two unchanged"));
@@ -216,9 +232,11 @@ async fn manifests_are_applied_from_files() -> Result<()> {
     let error = cli.fails(&apply, 1).await?;
     ensure!(error.contains(&format!("{}:1", files.join("b.yaml").display())), "{error}");
     cli.fails(&diff, 2).await?;
+
     std::fs::write(files.join("b.yaml"), "kind: ConfigMap\ndata: @x\n")?;
     let error = cli.fails(&apply, 1).await?;
     ensure!(error.contains(&format!("error: {}:2:7: ", files.join("b.yaml").display())), "{error}");
+
     std::fs::remove_file(files.join("b.yaml"))?;
     let (differences, _) = cli.exits(&format!("{diff} --prune"), 1).await?;
     ensure!(
@@ -230,26 +248,29 @@ async fn manifests_are_applied_from_files() -> Result<()> {
     let copy = cluster.directory().join("copy.yaml");
     std::fs::write(&copy, cli.run("export --application shop").await?)?;
     ensure!(cli.run(&format!("diff --application shop -f {}", copy.display())).await?.is_empty(), "the export differs");
+
     cluster.passed();
     Ok(())
 }
 
-/// A user has one budget, whichever replicas the requests go to, and no replica refuses any before it is used up. The
-/// operator changes it while the control plane runs.
+/// A user has one rate limit, whichever replicas the requests go to, and no replica refuses a request before it is used
+/// up. The operator changes the limit while the control plane runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_limit_of_a_user_holds_over_all_replicas() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let key = cluster.tenant(1)?.post("/api/keys", &serde_json::json!({"role": "edit"})).await?.expect(201)?;
     let editor = Credential::ApiKey(text(&key["api_key"]));
     for id in cluster.ids() {
-        // Controllers create the role of the key.
+        // This waits until controllers have created the role of the key.
         cluster.tenant(id)?.with(editor.clone()).wait_for(CONFIG_MAPS, 200).await?;
     }
+
     Cli::of(&cluster, 1)?.run("operator limits set --write 20 --window 600").await?;
     for id in cluster.ids() {
-        // The replica that is asked applies it at once.
+        // The replica that receives the command applies the limits at once.
         Cli::of(&cluster, id)?.run("operator limits on").await?;
     }
+
     let mut created = 0;
     let mut refused = 0;
     for number in 0..30_u16 {
@@ -262,10 +283,13 @@ async fn the_limit_of_a_user_holds_over_all_replicas() -> Result<()> {
             other => anyhow::bail!("{other}: {}", answer.body),
         }
     }
-    ensure!((created, refused) == (20, 10), "{created} were created, and {refused} refused");
+    ensure!(created == 20, "{created} were created, and {refused} refused");
+    ensure!(refused == 10, "{created} were created, and {refused} refused");
+
     let shown = Cli::of(&cluster, 2)?.run("operator limits rule robots --group robots --requests 600").await?;
     ensure!(shown.lines().any(|row| row.starts_with("robots") && row.contains("600")), "{shown}");
     Cli::of(&cluster, 1)?.is_refused("operator limits remove-rule other", 1, "there is no rule 'other'", "").await?;
+
     cluster.passed();
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! What must end on time, whatever happens to the replicas and their clocks.
+//! Tests that keys expire and silent nodes are noticed on time, whatever happens to the replicas and their clocks.
+//! *Cluster time* is the replicated clock of the control plane.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::binary;
@@ -10,11 +11,13 @@ use cluster_tests::tenant::Tenant;
 use cluster_tests::wait::until;
 use serde_json::json;
 
-/// Clocks that jump ahead leave cluster time behind, as a shutdown or a restore does.
+/// When the wall clocks jump ahead, cluster time stays behind, as it does after a shutdown or a restore. A key still
+/// expires if the clocks of a majority say so.
 #[tokio::test]
 async fn a_key_expires_by_the_clocks_of_a_majority() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let created = cluster.tenant(1)?.post("/api/keys", &json!({"ttl_secs": 3_600})).await?.expect(201)?;
+
     cluster.kill_all(&[1, 2]).await?;
     for id in [1, 2] {
         cluster.attach_shim(id, &binary::shim()?)?;
@@ -31,11 +34,12 @@ async fn a_key_expires_by_the_clocks_of_a_majority() -> Result<()> {
             client.wait_for(CONFIG_MAPS, status).await.with_context(|| format!("replica {id} with {clocks:?}"))?;
         }
     }
+
     cluster.passed();
     Ok(())
 }
 
-/// No leader stays for as long as the node's timeout.
+/// A silent node becomes not ready although no leader stays for as long as the node's timeout.
 #[tokio::test]
 async fn a_silent_node_is_found_through_elections() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -55,6 +59,7 @@ async fn a_silent_node_is_found_through_elections() -> Result<()> {
             .wait_for_status(1, "it has led for 3 s", |now| now["cluster_time_ms"].as_u64() > Some(until_ms))
             .await?;
     }
+
     cluster.passed();
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `quiltd undo`, `quiltd restore` and `quiltd cluster export`.
+//! Tests the commands that bring objects back from the history or from files: `quiltd undo`, `quiltd restore` and
+//! `quiltd cluster export`.
 
 mod backups;
 mod clones;
@@ -25,19 +26,21 @@ async fn start(replicas: u16) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// The command must end with this code, and print this text but no value of a Secret.
+/// Runs a command, which must exit with `code`, and print `part` but no value of a Secret.
 async fn expect(cli: &Cli, line: &str, code: i32, part: &str) -> Result<()> {
-    let all = <[String; 2]>::from(cli.exits(line, code).await?).concat();
+    let (out, err) = cli.exits(line, code).await?;
+    let all = out + &err;
     ensure!(all.contains(part) && !all.contains(SECRET), "{line} shows a Secret, or does not say {part:?}:\n{all}");
     Ok(())
 }
 
-/// The path of the namespace `shop` in a cluster.
+/// Returns the path of the namespace `shop` in a cluster.
 fn shop(id: &str) -> String {
     format!("/clusters/{id}/api/v1/namespaces/shop")
 }
 
-/// Creates a tenant with the cluster `prod`, and in it a shop. Returns the tenant's command line and the cluster's ID.
+/// Creates a tenant with the cluster `prod`, and in it the namespace `shop` with a ConfigMap and a Secret. Returns the
+/// tenant's command line and the cluster's ID.
 async fn create_tenant(cluster: &Cluster, name: &str) -> Result<(Cli, String)> {
     let cli = Cli::of(cluster, 1)?;
     let admin = cluster.admin(1)?;
@@ -45,6 +48,7 @@ async fn create_tenant(cluster: &Cluster, name: &str) -> Result<(Cli, String)> {
     fs::write(&key, cli.run(&format!("tenant create {name} -o jsonpath={{.api_key}}")).await?)?;
     let cli = cli.with_key(&key);
     let id = cli.run("cluster create prod --pod-cidr 10.77.0.0/16 --node-cidr-prefix 25 -o jsonpath={.id}").await?;
+
     admin.post(shop(&id).trim_end_matches("/shop"), &json!({"metadata": {"name": "shop"}})).await?.expect(201)?;
     for (kind, value) in [("configmaps", format!("{name} größe")), ("secrets", SECRET.into())] {
         let object = json!({"metadata": {"name": "web"}, "data": {"k": value}});
@@ -53,7 +57,7 @@ async fn create_tenant(cluster: &Cluster, name: &str) -> Result<(Cli, String)> {
     Ok((cli, id))
 }
 
-/// The UIDs and the data of what [`create_tenant`] has created.
+/// Returns the UIDs and the data of the objects that [`create_tenant`] has created.
 async fn read_shop(admin: &Client, id: &str) -> Result<Vec<Value>> {
     let mut all = Vec::new();
     for rest in ["", "/configmaps/web", "/secrets/web"] {
@@ -69,6 +73,7 @@ async fn changes_are_undone_and_nobody_else_notices() -> Result<()> {
     let (cli, id) = create_tenant(&cluster, "acme").await?;
     let (stranger, other) = create_tenant(&cluster, "beta").await?;
     let admin = cluster.admin(1)?;
+
     let maps = format!("{}/configmaps", shop(&id));
     let watch =
         async |id| Watch::from_now(&admin, &format!("{}/configmaps?fieldSelector=metadata.name=web", shop(id))).await;
@@ -80,11 +85,13 @@ async fn changes_are_undone_and_nobody_else_notices() -> Result<()> {
     admin.patch(&format!("{maps}/web"), &change).await?.expect(200)?;
     admin.patch(&format!("{}/secrets/web", shop(&id)), &change).await?.expect(200)?;
     let changed = read_shop(&admin, &id).await?;
+
     expect(&cli, "restore cm/web -n shop --dry-run", 0, r#"data.k: "b29wcw==" -> "acme größe""#).await?;
     expect(&cli, "restore cm/web -n shop", 5, "change 1 object in cluster 'prod'?").await?;
     expect(&stranger, &format!("restore cm/web -n shop --cluster {id} --yes"), 3, "no cluster").await?;
     expect(&Cli::of(&cluster, 1)?, "restore -n shop --cluster prod --yes", 2, "2 clusters 'prod'").await?;
     ensure!(read_shop(&admin, &id).await? == changed);
+
     ensure!(cli.run("restore cm/web -n shop --yes -o name").await? == "configmap/web");
     expect(&cli, "restore secret/web -n shop --yes", 0, "updated secret/web at 20").await?;
     ensure!(read_shop(&admin, &id).await? == before);
@@ -106,6 +113,7 @@ async fn changes_are_undone_and_nobody_else_notices() -> Result<()> {
     admin.patch(&format!("{maps}/new"), &change).await?.expect(200)?;
     hold(&[]).await?;
     admin.wait_for(&shop(&id), 404).await?;
+
     let undo = format!("restore -n shop --cluster {id} --yes");
     expect(&Cli::of(&cluster, 1)?, &undo, 0, "deleted namespace/shop").await?;
     ensure!(read_shop(&admin, &id).await? == before);
@@ -116,10 +124,11 @@ async fn changes_are_undone_and_nobody_else_notices() -> Result<()> {
     ensure!(own.events().iter().map(|event| &event.kind).eq(["MODIFIED", "MODIFIED", "DELETED", "ADDED"]));
     own.check_order()?;
 
-    // Without waiting for the end of the deletion.
+    // A restore also works while the deletion of the namespace is still under way.
     admin.delete(&shop(&id)).await?.expect(200)?;
     expect(&cli, &undo, 0, "deleted namespace/shop").await?;
     ensure!(read_shop(&admin, &id).await? == before);
+
     cluster.passed();
     Ok(())
 }
@@ -150,14 +159,17 @@ async fn bad_input_is_refused() -> Result<()> {
     ] {
         expect(&cli, &format!("restore {line} --yes"), code, error).await?;
     }
+
     expect(&cli, "cluster export none", 3, "no cluster 'none'").await?;
     expect(&cli, &format!("cluster export default {}", cluster.directory().display()), 2, "not a regular file").await?;
     ensure!(cli.run("cluster list -o name").await? == "default");
+
     cluster.passed();
     Ok(())
 }
 
-/// The small restore is cut when it is sent, the large one when its first objects are there. The client talks to the leader.
+/// The leader, which the client talks to, is killed when the small restore is sent, and when the first objects of the
+/// large restore exist.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_is_whole_after_the_death_of_the_leader() -> Result<()> {
     let mut cluster = start(3).await?;
@@ -170,7 +182,9 @@ async fn a_restore_is_whole_after_the_death_of_the_leader() -> Result<()> {
                 json!({"name": format!("m-{count}-{n}"), "namespace": "default", "labels": {"of": count.to_string()}});
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})
         };
-        fs::write(&file, json!({"kind": "List", "items": Vec::from_iter((0..count).map(object))}).to_string())?;
+        let objects: Vec<_> = (0..count).map(object).collect();
+        fs::write(&file, json!({"kind": "List", "items": objects}).to_string())?;
+
         let path = format!("/api/v1/configmaps?labelSelector=of={count}");
         let line = format!("restore --yes --from {}", file.display());
         let mut watch = Watch::from_now(&admin, &path).await?;
@@ -180,9 +194,11 @@ async fn a_restore_is_whole_after_the_death_of_the_leader() -> Result<()> {
         if is_large {
             watch.until("it has begun", |events| events.first().map(drop)).await?;
         }
+
         cluster.kill(leader).await?;
         let status = command.wait().await?;
         cluster.recover(&[leader]).await?;
+
         let found = items(&admin.wait_for(&path, 200).await?).count();
         if status.success() {
             ensure!(found == count, "{found} of {count} objects");
@@ -194,10 +210,12 @@ async fn a_restore_is_whole_after_the_death_of_the_leader() -> Result<()> {
                 Cli::of(&cluster, follower)?.run(&line).await?;
             }
         }
+
         watch.until("all are there", |events| (events.len() >= count).then_some(())).await?;
         ensure!(watch.events().iter().all(|event| event.kind == "ADDED"), "an object was written twice");
         watch.check_order()?;
     }
+
     cluster.passed();
     Ok(())
 }

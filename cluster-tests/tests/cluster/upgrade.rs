@@ -1,4 +1,5 @@
-//! Replicas and agents of an earlier release beside those of this one.
+//! Tests upgrades, with replicas and agents of an earlier release beside those of this release. The *feature level*
+//! says which stored formats and commands are in use. It rises only when all replicas support the new level.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -23,9 +24,10 @@ use crate::stored_data::wait_for_level;
 const LEVEL: u64 = SUPPORTED as u64;
 
 /// How long an orderly stop may take.
-const STOPS: Duration = Duration::from_secs(20);
+const STOP_LIMIT: Duration = Duration::from_secs(20);
 
-struct Mixed {
+/// A control plane in the middle of an upgrade.
+struct MixedCluster {
     cluster: Cluster,
     upgraded: Vec<u16>,
     /// The feature level of the earlier release.
@@ -34,15 +36,17 @@ struct Mixed {
     written: BTreeMap<String, String>,
 }
 
-impl Mixed {
+impl MixedCluster {
     fn older(&self) -> Vec<u16> {
         self.cluster.ids().into_iter().filter(|id| !self.upgraded.contains(id)).collect()
     }
 
-    async fn become_of(&mut self, id: u16, build: Build) -> Result<()> {
-        self.cluster.stop(id, STOPS).await?;
+    /// Restarts a replica as this build.
+    async fn restart_as(&mut self, id: u16, build: Build) -> Result<()> {
+        self.cluster.stop(id, STOP_LIMIT).await?;
         self.cluster.restart_as(id, build)?;
         self.cluster.wait_ready(id).await.with_context(|| format!("as {build}"))?;
+
         self.upgraded.retain(|upgraded| *upgraded != id);
         if build == Build::Current {
             self.upgraded.push(id);
@@ -75,8 +79,9 @@ impl Mixed {
         .await
     }
 
-    /// All replicas have the same state. A replica that met an unknown command would have stopped or have another hash.
-    async fn agree(&self) -> Result<()> {
+    /// Waits until all replicas have the same state. A replica that met an unknown command would have stopped or have
+    /// another hash.
+    async fn wait_for_same_state(&self) -> Result<()> {
         until("all replicas hold the same state", || self.cluster.check_same_state()).await
     }
 
@@ -84,9 +89,10 @@ impl Mixed {
         Ok(std::fs::read_to_string(self.cluster.replica(id)?.data_dir.join("identity"))?)
     }
 
-    /// No replica has raised its feature level, and those of this release report who holds it back.
+    /// Checks that no replica has raised its feature level, and that the upgraded replicas report who holds it back.
     async fn is_held_back(&self) -> Result<()> {
         let older = json!(if self.level < LEVEL { self.older() } else { Vec::new() });
+
         for id in &self.upgraded {
             let is_held_back = |status: &Value| {
                 status["feature_level"]["in_force"] == self.level && status["feature_level"]["held_back_by"] == older
@@ -95,12 +101,16 @@ impl Mixed {
                 .wait_for_status(*id, &format!("{older} hold the level at {}", self.level), is_held_back)
                 .await?;
         }
+
         for id in self.cluster.ids() {
             let identity = self.identity(id)?;
             let format = if self.level == 0 { "format = 3\n" } else { "format = 4\n" };
             ensure!(identity.starts_with(format), "the earlier release cannot read replica {id}: {identity}");
         }
-        if let Some(id) = self.upgraded.first().filter(|_| self.level < 2) {
+
+        if let Some(id) = self.upgraded.first()
+            && self.level < 2
+        {
             let admin = self.cluster.admin(*id)?;
             admin.patch("/api/admin/budgets", &json!({"enforced": true})).await?.expect(503)?;
             admin.post("/quilt/restore", &json!({"at": "1s"})).await?.expect(409)?;
@@ -110,7 +120,7 @@ impl Mixed {
         Ok(())
     }
 
-    async fn holds_all(&self, through: &Client) -> Result<()> {
+    async fn check_written_objects(&self, through: &Client) -> Result<()> {
         for (name, by) in &self.written {
             let found = through.get(&format!("{CONFIG_MAPS}/{name}")).await?.expect(200)?;
             ensure!(found["data"]["through"] == *by, "{name}: {found}");
@@ -119,22 +129,25 @@ impl Mixed {
     }
 }
 
-/// Pods that controllers create after the upgrade can use the API, also if the leader has led since before it.
-async fn new_pods_have_tokens(admin: &Client) -> Result<()> {
+/// Checks that Pods that controllers create after the upgrade get a token for the API, even if the leader has led since
+/// before it.
+async fn check_new_pods_have_tokens(admin: &Client) -> Result<()> {
     let labels = json!({"app": "late"});
     let template =
         json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": "web:1"}]}});
     let spec = json!({"replicas": 1, "selector": {"matchLabels": labels}, "template": template});
     let set = json!({"metadata": {"name": "late"}, "spec": spec});
+
     admin.post("/apis/apps/v1/namespaces/default/replicasets", &set).await?.expect(201)?;
     let has_token = |pods: &Value| pods["items"][0]["spec"]["volumes"][0]["projected"].is_object();
     admin.wait_until("a new Pod has a token", &format!("{PODS}?labelSelector=app%3Dlate"), has_token).await.map(drop)
 }
 
-/// The history that the earlier release has written can be restored. Before level 2 it names no user.
-async fn earlier_versions_come_back(admin: &Client, level: u64) -> Result<()> {
+/// Checks that the history that the earlier release has written can be restored. Before level 2 it names no user.
+async fn check_earlier_history(admin: &Client, level: u64) -> Result<()> {
     let name = "before-through-1";
     admin.delete(&format!("{CONFIG_MAPS}/{name}")).await?.expect(200)?;
+
     let history = admin.get(&format!("/quilt/history?name={name}")).await?.expect(200)?;
     let deleted = &history["changes"][0];
     let created = &history["changes"][1];
@@ -143,6 +156,7 @@ async fn earlier_versions_come_back(admin: &Client, level: u64) -> Result<()> {
         deleted["user"] == "quilt:admin" && created["action"] == "create" && created["user"] == author,
         "{history}"
     );
+
     let restore = json!({"resource": "configmaps", "name": name, "at": created["revision"].to_string()});
     admin.post("/quilt/restore", &restore).await?.expect(200)?;
     admin.get(&format!("{CONFIG_MAPS}/{name}")).await?.expect(200).map(drop)
@@ -177,7 +191,7 @@ async fn create_owners(admin: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Returns the uids of the Pods of [`OWNERS`], once there is one for each and it is ready.
+/// Returns the UIDs of the Pods of [`OWNERS`], once each owner has one Pod that is ready.
 async fn identify_owned_pods(admin: &Client) -> Result<Vec<Value>> {
     let serves = |pod: &Value| condition(pod, "Ready") && pod["metadata"]["deletionTimestamp"].is_null();
     let are_ready = |pods: &Value| items(pods).count() == OWNERS.len() && items(pods).all(serves);
@@ -196,39 +210,48 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     let proxies = Some(ProxyPlan { previous: Some(previous.into()), ..ProxyPlan::default() });
     let cluster = Cluster::launch(Plan { shape: Shape { replicas: 3, agents: 1 }, proxies, ..Plan::default() }).await?;
     cluster.wait_for_features().await?;
-    // The first release reports none.
+
+    // The first release reports no feature level.
     let level = cluster.status(1).await?["feature_level"]["in_force"].as_u64().unwrap_or(0);
-    let mut mixed = Mixed { cluster, upgraded: Vec::new(), level, written: BTreeMap::new() };
+    let mut mixed = MixedCluster { cluster, upgraded: Vec::new(), level, written: BTreeMap::new() };
+
     let pod = run_pod(&mixed.cluster.admin(1)?, "before").await?;
     create_owners(&mixed.cluster.admin(1)?).await?;
     let owned_pods = identify_owned_pods(&mixed.cluster.admin(1)?).await?;
     mixed.write("before").await?;
+
     for (step, id) in mixed.cluster.ids().into_iter().enumerate() {
-        mixed.become_of(id, Build::Current).await?;
+        mixed.restart_as(id, Build::Current).await?;
         mixed.write(&format!("upgraded-{id}")).await?;
         let Some(older) = mixed.older().first().copied() else { break };
+
         if step == 0 {
-            mixed.become_of(id, Build::Previous).await.context("the way back")?;
+            mixed.restart_as(id, Build::Previous).await.context("the way back")?;
             mixed.write(&format!("back-{id}")).await?;
-            mixed.become_of(id, Build::Current).await?;
+            mixed.restart_as(id, Build::Current).await?;
         }
+
         for leader in [id, older, id] {
             mixed.lead(leader).await?;
             mixed.write(&format!("step-{id}-led-by-{leader}-{}", mixed.written.len())).await?;
         }
-        mixed.agree().await?;
+
+        mixed.wait_for_same_state().await?;
         mixed.is_held_back().await?;
     }
+
     wait_for_level(&mixed.cluster).await?;
     for id in mixed.cluster.ids() {
-        mixed.holds_all(&mixed.cluster.admin(id)?).await?;
+        mixed.check_written_objects(&mixed.cluster.admin(id)?).await?;
     }
+
     let admin = mixed.cluster.admin(1)?;
-    new_pods_have_tokens(&admin).await?;
-    earlier_versions_come_back(&admin, level).await?;
+    check_new_pods_have_tokens(&admin).await?;
+    check_earlier_history(&admin, level).await?;
     if level < 2 {
         budgets::are_enforced_on_request(&admin).await?;
     }
+
     // The agent is still of the earlier release.
     let now = admin.get(&format!("{PODS}/before")).await?.expect(200)?;
     ensure!(now["status"]["containerStatuses"] == pod["status"]["containerStatuses"], "{pod} became {now}");
@@ -236,16 +259,17 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     ensure!(identify_owned_pods(&admin).await? == owned_pods, "the upgrade has replaced a Pod");
     let nodes = admin.get("/api/v1/nodes").await?.expect(200)?;
     ensure!(items(&nodes).filter(|node| condition(node, "Ready")).count() == 1, "{nodes}");
-    mixed.agree().await?;
+    mixed.wait_for_same_state().await?;
 
     if level == LEVEL {
-        mixed.become_of(1, Build::Previous).await?;
-        mixed.holds_all(&admin).await?;
-        mixed.agree().await?;
+        mixed.restart_as(1, Build::Previous).await?;
+        mixed.check_written_objects(&admin).await?;
+        mixed.wait_for_same_state().await?;
         mixed.cluster.passed();
         return Ok(());
     }
-    mixed.cluster.stop(1, STOPS).await?;
+
+    mixed.cluster.stop(1, STOP_LIMIT).await?;
     mixed.cluster.restart_as(1, Build::Previous)?;
     let refused = mixed.cluster.process_mut(1)?.wait_for_exit(LIMIT).await?;
     let output = refused.last_words;
@@ -255,8 +279,8 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     Ok(())
 }
 
-/// Sends a request to one replica after the other, until one takes it. Only a replica that gives no response is passed
-/// over: every response counts, and a write that was applied without one gets 409 from the next.
+/// Sends a request to a replica, and to the next one if the first gives no response. Every response counts, so a write
+/// that was applied without a response gets 409 from the next replica.
 async fn send_to_any(clients: &[Client], first: usize, path: &str, body: Option<&Value>) -> Result<Reply> {
     let mut result = Err(anyhow::anyhow!("there is no replica"));
     for client in clients.iter().cycle().skip(first % clients.len()).take(2) {
@@ -313,6 +337,7 @@ async fn follow_manual(cluster: &Cluster, installed: &Installed, previous: &Path
     let current = binary::quiltd()?;
     let cli = Cli::of(cluster, 1)?.with_all_replicas(cluster);
     let level = cluster.status(1).await?["feature_level"]["in_force"].as_u64().context("it has no feature level")?;
+
     installed.replace(&current)?;
     type_block(cluster, "--dry-run").await?;
     let printed = type_block(cluster, "--hold --yes").await?;
@@ -328,8 +353,10 @@ async fn follow_manual(cluster: &Cluster, installed: &Installed, previous: &Path
     installed.replace(&current)?;
     type_block(cluster, "--hold --yes").await.context("the second upgrade")?;
     check_release(cluster, &current, level).await?;
+
     type_block(cluster, "finalize").await?;
     wait_for_level(cluster).await?;
+
     if level < LEVEL {
         let last = find_backups(cluster, &format!("before-level-{LEVEL}")).pop();
         backups.push(last.context("the level rose without a backup")?);
@@ -340,6 +367,7 @@ async fn follow_manual(cluster: &Cluster, installed: &Installed, previous: &Path
             "{error}"
         );
     }
+
     for file in &backups {
         let verified = Command::new(previous).args(["operator", "snapshot", "verify"]).arg(file).output().await?;
         ensure!(verified.status.success(), "the earlier release cannot read {}: {verified:?}", file.display());
@@ -357,7 +385,8 @@ async fn follow_manual(cluster: &Cluster, installed: &Installed, previous: &Path
     check_release(cluster, &current, LEVEL).await
 }
 
-/// An upgrade with a hold, the way back, a second upgrade and its end, under four writers without a pause.
+/// Follows the manual under four writers that never pause: an upgrade that holds the feature level, a downgrade, a
+/// second upgrade, and `finalize`.
 #[tokio::test]
 #[ignore = "cargo xtask upgrade builds the earlier release and runs this"]
 async fn an_upgrade_by_the_manual_fails_no_request() -> Result<()> {
@@ -378,12 +407,15 @@ async fn an_upgrade_by_the_manual_fails_no_request() -> Result<()> {
         followed
     });
     followed?;
+
     let written: usize = counts.context("a request has failed")?.iter().sum();
     let stored = items(&clients[0].get(&format!("{CONFIG_MAPS}?labelSelector=load")).await?.expect(200)?).count();
     ensure!(stored == written && written > 100, "{written} objects were written, and {stored} are stored");
+
     let now = clients[0].get(&format!("{PODS}/before")).await?.expect(200)?;
     ensure!(now["status"]["containerStatuses"] == pod["status"]["containerStatuses"], "{pod} became {now}");
     until("all replicas hold the same state", || cluster.check_same_state()).await?;
+
     cluster.passed();
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The pages that run containers, and `quiltd dev` with them. They change the network of their host, so they run on
-//! [`Hosts`].
+//! Tests the manual's pages that run containers, and `quiltd dev` with containers. These change the network of their
+//! host, so they run on [`Hosts`], which are simulated in namespaces.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
@@ -9,7 +9,7 @@ use cluster_tests::rules;
 pub(super) const README: &str = "README.md#containers-and-undo..";
 pub(super) const NODES: &str = "docs/start/containers.md";
 
-/// Prints all of a host that containers change.
+/// Prints everything on a host that containers change: links, routes, firewall rules, mounts, cgroups and processes.
 const STATE: &str = "{ ip -brief link; ip -4 route; nft list ruleset; findmnt -rno TARGET; find /sys/fs/cgroup -type d
     pgrep -l -r R,S,D 'containerd|nginx|pause|httpd' || true; } | sort";
 
@@ -20,14 +20,15 @@ const START: &str = r#"start() {
     until grep -qsx ready dev.log; do kill -0 $dev || { cat dev.log; exit 1; }; sleep 0.1; done
 }"#;
 
-/// Docker has closed the firewall, the resolver is on loopback, and the registry has no route to the agents.
+/// Makes a host like a laptop: Docker has closed the firewall, the resolver is on loopback, and the registry has no
+/// route to the agents.
 const LAPTOP: &str = r#"iptables-nft -P FORWARD DROP
     echo nameserver 127.0.0.53 > /etc/resolv.conf
     echo 'mirrors: {docker.io: {endpoint: ["http://mirror.test:5000"]}}' > registries.yaml
     printf '.:53 {\n bind 127.0.0.53\n hosts {\n 10.0.0.254 mirror.test\n }\n}\n' > Corefile
     coredns > /dev/null 2>&1 &"#;
 
-/// Types the commands that dev prints, pulls an image, and kills first the agent and then dev.
+/// Runs the commands that `quiltd dev` prints, pulls an image, and kills first the agent and then `quiltd dev`.
 const KILLED_RUN: &str = r#"start --runtime auto --agents 1 --dir /tmp/quilt --restart --registries-file registries.yaml
     . /tmp/quilt/env
     eval "$(grep -E '^  kubectl (create|expose)' dev.log | sed 's/--replicas=3//')"
@@ -68,17 +69,20 @@ pub(crate) fn load_readme_with_failover() -> Result<Page> {
     Ok(page)
 }
 
-/// nginx also survives a failover. Afterwards, Ctrl-C leaves nothing.
+/// The README's nginx also survives a failover. Afterwards, Ctrl-C leaves nothing behind on the host.
 #[tokio::test]
 #[ignore = "needs root, nodes"]
 async fn the_readme_serves_nginx() -> Result<()> {
     let hosts = Hosts::start(0).await?;
-    // The registry's worker is among the processes of the state, and starts in the background.
+    // The registry's worker starts in the background and appears in `STATE`, so it has to run before the baseline is
+    // taken.
     hosts.run("curl -fsS 10.0.0.254:5000/v2/library/nginx/manifests/1.21").await?;
     let before = hosts.run(STATE).await?;
+
     if let Err(error) = hosts.follow(&load_readme_with_failover()?).await {
         return Err(error.context(hosts.run(DEV_LOGS).await?));
     }
+
     hosts.run("kill -INT $dev; while kill -0 $dev 2> /dev/null; do sleep 0.1; done").await?;
     let after = hosts.run(STATE).await?;
     ensure!(after == before, "before:\n{before}\nafter:\n{after}\n{}", hosts.run(DEV_LOGS).await?);
@@ -91,9 +95,11 @@ async fn dev_passes_a_firewall_and_cleans_up_after_its_death() -> Result<()> {
     let hosts = Hosts::start(1).await?;
     hosts.run_on(1, LAPTOP).await?;
     let before = hosts.run_on(1, STATE).await?;
+
     if let Err(error) = hosts.run_on(1, &format!("{START}\n{KILLED_RUN}")).await {
         return Err(error.context(hosts.run_on(1, DEV_LOGS).await?));
     }
+
     let after = hosts.run_on(1, STATE).await?;
     ensure!(after == before, "before:\n{before}\nafter:\n{after}");
 
@@ -106,23 +112,28 @@ async fn dev_passes_a_firewall_and_cleans_up_after_its_death() -> Result<()> {
     Ok(())
 }
 
-/// Afterwards, a reset leaves nothing, with or without a drain.
+/// The page about nodes works. Afterwards, `quiltd agent reset` leaves nothing behind, with or without a drain.
 #[tokio::test]
 #[ignore = "needs root, nodes"]
 async fn hosts_become_nodes_with_containers() -> Result<()> {
     let hosts = Hosts::start(5).await?;
     let before = [(4, hosts.run_on(4, STATE).await?), (5, hosts.run_on(5, STATE).await?)];
+
     hosts.follow_page("docs/start/provisioning.md").await?;
     if let Err(error) = hosts.follow_page(NODES).await {
         return Err(error.context(hosts.logs(25).await));
     }
+
     // The drain has not waited for the Pods that replace those of host-5.
     hosts.run("kubectl rollout status deployment nginx --timeout=3m").await?;
+
     let refused = hosts.run_on(4, "quiltd agent reset --yes || echo $?").await?;
     ensure!(refused == "5\n", "with a running agent: {refused}");
+
     let twice = "pgrep nginx; systemctl stop quiltd-agent; quiltd agent reset --yes; quiltd agent reset";
     let printed = hosts.run_on(4, twice).await?;
     ensure!(printed.ends_with("has no data of an agent\n"), "{printed}");
+
     for (n, before) in before {
         let after = hosts.run_on(n, STATE).await?;
         ensure!(after == before, "host-{n} before:\n{before}\nafter:\n{after}");

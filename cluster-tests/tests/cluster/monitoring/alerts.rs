@@ -1,4 +1,5 @@
-//! A real Prometheus fires no alert for a healthy control plane, and each one for its fault.
+//! Tests the shipped alert rules with a real Prometheus: no alert fires for a healthy control plane, and each alert
+//! fires for its fault.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -34,8 +35,10 @@ async fn the_unchanged_rules_fire_too() -> Result<()> {
     Box::pin(rehearse(RULES, "15s", 10, Duration::from_secs(600))).await
 }
 
+/// Observes the alerts, and records which of them have fired.
 struct Alerts {
     prometheus: Prometheus,
+    /// How long an alert may take to reach a state.
     limit: Duration,
     fired: BTreeSet<String>,
 }
@@ -55,7 +58,7 @@ impl Alerts {
         .await
     }
 
-    /// The alerts are inactive before the fault, and fire after it.
+    /// Checks that the alerts are inactive, causes the fault, and waits until they fire. Returns the fault's result.
     async fn fire<T>(&mut self, names: &[&str], fault: impl Future<Output = Result<T>>) -> Result<T> {
         self.wait_for(names, "inactive").await?;
         let result = fault.await?;
@@ -65,16 +68,18 @@ impl Alerts {
     }
 }
 
-/// The control plane is healthy for `healthy_scrapes`.
+/// Keeps the control plane healthy for `healthy_scrapes` scrapes, and then causes the fault of every alert.
 async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Duration) -> Result<()> {
     let (mut cluster, targets) = start().await?;
     let cli = Cli::of(&cluster, 1)?;
     let admin = cluster.admin(1)?;
+
     let mut writer = JoinSet::new();
     writer.spawn(keep_writing(admin.clone()));
     let _watch = admin.request(Method::GET, "/api/v1/nodes?watch=true").send().await?;
     cli.run("tenant budget set default --objects 1000000").await?;
     cli.run("operator snapshot take").await?;
+
     let prometheus = Prometheus::start(&cluster, &targets, rules, interval)?;
     within(limit, "all replicas are scraped", || async {
         ensure!(prometheus.query(&format!("sum_over_time(up[1h]) >= {healthy_scrapes}")).await?.len() == 3);
@@ -82,30 +87,34 @@ async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Dura
     })
     .await?;
     check_dashboard(&prometheus).await?;
+
     let all: BTreeSet<String> =
         until("it has rules", || prometheus.rules()).await?.iter().map(|rule| text(&rule["name"])).collect();
     let mut alerts = Alerts { prometheus, limit, fired: BTreeSet::new() };
     alerts.wait_for(&all.iter().map(String::as_str).collect::<Vec<_>>(), "inactive").await?;
+
     // The shortened rules also fire when a busy host stands still for a moment.
     let fired = alerts.prometheus.query(r#"last_over_time(ALERTS{alertstate="firing"}[1h])"#).await?;
     ensure!(fired.is_empty() || rules != RULES, "without a fault: {fired:?}");
 
-    // It takes a minute until this claim is overdue, and changes of the leader must not put that off.
+    // This claim's backup is overdue after a minute, and changes of the leader meanwhile must not put that off.
     let claim_alerts = ["QuiltdVolumeBackupsOverdue", "QuiltdVolumeBackupsUnverified"];
     create_claim_without_backups(&admin).await?;
 
-    // These have nothing to do with each other, so they need not wait for each other.
+    // These faults are independent, so they are caused together.
     let faults = async {
         for _ in 0..7 {
             until("another replica leads", || cli.run("operator raft transfer-leadership")).await?;
         }
         cli.run("tenant budget set default --clusters 1").await?;
+
         let backups = cluster.replica(2)?.data_dir.join("backups");
         let _may_be_missing = std::fs::remove_dir_all(&backups);
         std::fs::write(backups, "no directory")?;
         cli.run("operator snapshot schedule --every 2s").await?;
         cluster.loaded_shim(3)?.set_clock(Some(Clock::Jump(-60)))
     };
+
     alerts
         .fire(&["QuiltdLeaderFlapping", "QuiltdTenantNearBudget", "QuiltdBackupsFailing", "QuiltdClockWrong"], faults)
         .await?;
@@ -123,11 +132,13 @@ async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Dura
     check_status_at_risk(&cluster).await?;
 
     let pipes = alerts.fire(&["QuiltdWriteStall"], stall_log(&cluster, 3)).await?;
-    // After 30 s of this, the replica ends by itself.
+    // After 30 s of a write stall, the replica exits by itself.
     if cluster.process_mut(3)?.ended()?.is_none() {
         cluster.kill(3).await?;
     }
-    pipes.iter().try_for_each(std::fs::remove_file)?;
+    for pipe in &pipes {
+        std::fs::remove_file(pipe)?;
+    }
     cluster.recover(&[3]).await?;
 
     alerts.fire(&["QuiltdReplicaDown", "QuiltdDegraded"], cluster.kill(3)).await?;
@@ -140,6 +151,7 @@ async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Dura
         .fire(&["QuiltdCertificateExpiring", "QuiltdDiskLow"], async { start_on_small_disk(&mut cluster, 3) })
         .await?;
     alerts.wait_for(&["QuiltdReplicaDown", "QuiltdDegraded", "QuiltdNoLeader", "QuiltdClockWrong"], "inactive").await?;
+
     let fill = async {
         let file = std::fs::File::create(disk.join("filler"))?;
         let room = rustix::fs::statvfs(&disk)?;
@@ -149,19 +161,22 @@ async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Dura
     alerts.fire(&["QuiltdDiskFull"], fill).await?;
     std::fs::remove_file(disk.join("filler"))?;
     alerts.wait_for(&["QuiltdDiskFull"], "inactive").await?;
+
     alerts.fire(&["QuiltdAlarm"], until("it is removed", || cli.run("operator raft remove 3 --yes"))).await?;
 
     ensure!(alerts.fired == all, "no fault is made for {:?}", all.difference(&alerts.fired));
+
     drop(alerts);
     cluster.passed();
     Ok(())
 }
 
-/// Three replicas whose disks and clocks can be broken. Also returns their `--metrics-listen`.
+/// Starts three replicas whose disks and clocks can be broken. Also returns their `--metrics-listen` addresses.
 async fn start() -> Result<(Cluster, Vec<String>)> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     cluster.wait_for_features().await?;
     cluster.admin(1)?.create_config_map("counter").await?;
+
     let ids = cluster.ids();
     let mut targets = Vec::new();
     cluster.kill_all(&ids).await?;
@@ -171,6 +186,7 @@ async fn start() -> Result<(Cluster, Vec<String>)> {
         cluster.attach_shim(*id, &binary::shim()?)?;
         targets.push(address);
     }
+
     cluster.recover(&ids).await?;
     Ok((cluster, targets))
 }
@@ -183,7 +199,8 @@ async fn keep_writing(client: Client) {
     }
 }
 
-/// Its volume has another driver, and says that its backups are damaged.
+/// Creates a claim that asks for backups and never gets one: its volume has another driver, and reports damaged
+/// backups.
 async fn create_claim_without_backups(admin: &Client) -> Result<()> {
     let modes = json!(["ReadWriteOnce"]);
     let size = json!({"storage": "1Mi"});
@@ -200,7 +217,7 @@ async fn create_claim_without_backups(admin: &Client) -> Result<()> {
     admin.post("/api/v1/namespaces/default/persistentvolumeclaims", &claim).await?.expect(201).map(drop)
 }
 
-/// Every replica names that claim, and nobody waits for it.
+/// Checks that every replica's status names the claim without backups, and that `status --wait` does not wait for it.
 async fn check_status_at_risk(cluster: &Cluster) -> Result<()> {
     for id in cluster.ids() {
         let cli = Cli::of(cluster, id)?;
@@ -216,11 +233,12 @@ async fn check_status_at_risk(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Every panel has something to show.
+/// Checks that every panel of the dashboard has data.
 async fn check_dashboard(prometheus: &Prometheus) -> Result<()> {
     let dashboard: Value = serde_json::from_str(DASHBOARD)?;
     let targets: Vec<_> = elements(&dashboard["panels"]).flat_map(|panel| elements(&panel["targets"])).collect();
     ensure!(!targets.is_empty());
+
     for target in targets {
         let expression = text(&target["expr"]).replace("$job", "quiltd").replace("$__rate_interval", "1m");
         until(&expression, || async { prometheus.query(&expression).await?.pop().context("no data") }).await?;
@@ -228,15 +246,16 @@ async fn check_dashboard(prometheus: &Prometheus) -> Result<()> {
     Ok(())
 }
 
-/// While disks are slow, the log says that a write has waited for them.
+/// Checks that, while disks are slow, the log says that a write has waited for them.
 async fn check_slow_request(cluster: &Cluster) -> Result<()> {
     let admin = cluster.admin(1)?;
-    // A write that meets an election is in another stage.
+    // A write that meets an election spends its time in another stage, so this is retried.
     until("a slow write is logged", || async {
         let request = admin.request(Method::POST, CONFIG_MAPS).json(&json!({"metadata": {"generateName": "slow-"}}));
         let response = request.send().await?;
         let log = cluster.log(1)?;
         let id = response.headers()["audit-id"].to_str()?;
+
         let line: Value =
             serde_json::from_str(log.lines().find(|line| line.contains(id)).context("no line has its id")?)?;
         ensure!(line["message"] == "slow request" && line["path"] == CONFIG_MAPS && line["code"] == 201, "{line}");
@@ -257,7 +276,7 @@ async fn stall_log(cluster: &Cluster, id: u16) -> Result<Vec<PathBuf>> {
         rustix::fs::mkfifoat(rustix::fs::CWD, pipe, rustix::fs::Mode::RWXU)?;
     }
 
-    // These fill both memtables.
+    // These writes fill both memtables.
     let admin = cluster.admin(1)?;
     let large = json!({"metadata": {"generateName": "large-"}, "data": {"a": "a".repeat(1_000_000)}});
     for _ in 0..22 {
@@ -274,7 +293,7 @@ async fn stall_log(cluster: &Cluster, id: u16) -> Result<Vec<PathBuf>> {
     Ok(pipes)
 }
 
-/// One of another CA, which the replica does not renew.
+/// Gives a replica a certificate that expires in ten days. It is self-signed, so the replica does not renew it.
 fn install_expiring_certificate(cluster: &Cluster, id: u16) -> Result<()> {
     let tls = cluster.replica(id)?.data_dir.join("tls");
     let key = rcgen::KeyPair::from_pem(&std::fs::read_to_string(tls.join("serving.key"))?)?;
@@ -287,6 +306,7 @@ fn install_expiring_certificate(cluster: &Cluster, id: u16) -> Result<()> {
 fn start_on_small_disk(cluster: &mut Cluster, id: u16) -> Result<PathBuf> {
     const SCRIPT: &str = r#"cd "$0" && mount -t tmpfs -o size=768m,mode=700 tmpfs "$0" && cp -a . "$0" && exec "$@""#;
     ensure!(rustix::process::geteuid().is_root(), "this test needs root, to mount a small file system");
+
     let data_dir = cluster.replica(id)?.data_dir.display().to_string();
     let process = cluster.process_mut(id)?;
     let quiltd = std::mem::replace(&mut process.program, "unshare".into()).display().to_string();

@@ -1,4 +1,4 @@
-//! The metrics of memory, as the churn run reads them.
+//! Tests the metrics of a replica's memory, which the benchmark `bench churn` reads to find leaks.
 
 use std::time::Duration;
 

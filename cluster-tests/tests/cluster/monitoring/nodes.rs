@@ -1,4 +1,4 @@
-//! The endpoints of a kubelet on an agent: what they measure, and who may read them.
+//! Tests the kubelet-compatible metrics endpoints of an agent: what they measure, and who may read them.
 
 use anyhow::{Result, ensure};
 use cluster_tests::binary;
@@ -20,6 +20,7 @@ async fn an_agent_serves_the_metrics_of_a_kubelet() -> Result<()> {
     cluster.wait_for_features().await?;
     let plain = free_address(1)?;
     let mut agent = start_agent(&cluster, &plain).await?;
+
     let result = async {
         check_values(&cluster).await?;
         check_access(&cluster).await?;
@@ -30,13 +31,17 @@ async fn an_agent_serves_the_metrics_of_a_kubelet() -> Result<()> {
     };
     let result = result.await;
     agent.stop(LIMIT).await?;
-    result.map(|_| cluster.passed())
+    result?;
+
+    cluster.passed();
+    Ok(())
 }
 
 async fn start_agent(cluster: &Cluster, metrics_listen: &str) -> Result<Process> {
     let token = cluster.tenant(1)?.post("/api/clusters/default/join-tokens", &json!({})).await?.expect(201)?;
     let (_, token_file) = tempfile::NamedTempFile::new_in(cluster.directory())?.keep()?;
     std::fs::write(&token_file, text(&token["join_token"]))?;
+
     let fixed =
         ["agent", "--cluster=default", "--name=a", "--address=127.0.0.1", "--runtime=process", "--on-shutdown=stop"];
     let mut arguments = fixed.map(str::to_owned).to_vec();
@@ -47,11 +52,13 @@ async fn start_agent(cluster: &Cluster, metrics_listen: &str) -> Result<Process>
         format!("--data-dir={}/agent", cluster.directory().display()),
         format!("--metrics-listen={metrics_listen}"),
     ]);
+
     let mut agent = Process::new(binary::quiltd()?, arguments, cluster.directory().join("agent.log"));
     agent.start()?;
     Ok(agent)
 }
 
+/// Runs a Pod, and checks its figures and the names of the metrics.
 async fn check_values(cluster: &Cluster) -> Result<()> {
     let admin = cluster.admin(1)?;
     let script = "i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done; exec sleep 600";
@@ -60,6 +67,7 @@ async fn check_values(cluster: &Cluster) -> Result<()> {
         .post(PODS, &json!({"metadata": {"name": "web"}, "spec": {"containers": [container]}}))
         .await?
         .expect(201)?;
+
     let has_worked =
         |summary: &Value| summary["pods"][0]["containers"][0]["cpu"]["usageCoreNanoSeconds"].as_u64() > Some(0);
     let summary = admin.wait_until("the Pod has used CPU", &format!("{NODE}/proxy/stats/summary"), has_worked).await?;
@@ -68,6 +76,7 @@ async fn check_values(cluster: &Cluster) -> Result<()> {
     ensure!(of_node["nodeName"] == "a" && of_pod["podRef"]["uid"] == pod["metadata"]["uid"], "{summary}");
     let memory = |stats: &Value| stats["memory"]["workingSetBytes"].as_u64();
     ensure!(memory(of_node) > memory(of_pod) && memory(of_pod) > Some(0), "{summary}");
+
     let reference = read_page(REFERENCE)?;
     for (path, line) in [
         ("metrics", r#"kubelet_running_containers{container_state="running"} 1"#),
@@ -89,19 +98,24 @@ async fn check_values(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Checks that the agent's own port authenticates and authorizes scrapers.
 async fn check_access(cluster: &Cluster) -> Result<()> {
     let admin = cluster.admin(1)?;
     let kubectl = Kubectl::new(cluster)?;
     let run = async |line: &str| kubectl.run(&line.split(' ').collect::<Vec<_>>()).await;
+
     let node = admin.get(NODE).await?.expect(200)?;
     let url = format!("https://127.0.0.1:{}", node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"]);
     let anonymous =
         Client::new(&url, &std::fs::read_to_string(cluster.directory().join("agent/kubelet.crt"))?, Credential::None)?;
+
     anonymous.get("/metrics").await?.expect(401)?;
     anonymous.get("/clusters/default/metrics").await?.expect(404)?;
     anonymous.with(Credential::Bearer("made-up".into())).get("/metrics").await?.expect(401)?;
+
     let scraper = anonymous.with(Credential::Bearer(run("create token default").await?.trim().into()));
     scraper.get("/metrics").await?.expect(403)?;
+
     run("create clusterrole scrape --verb=get --resource=nodes/metrics --resource-name=a").await?;
     run("create clusterrolebinding scrape --clusterrole=scrape --serviceaccount=default:default").await?;
     scraper.get("/metrics/resource").await?.expect(200)?;
@@ -119,8 +133,10 @@ async fn check_access(cluster: &Cluster) -> Result<()> {
         "kubelet_port": node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"],
         "kubelet_cert_sha256": node["metadata"]["annotations"]["quilt.sh/kubelet-cert-sha256"],
     });
+
     let joining = admin.with(Credential::Join(text(&token["join_token"])));
     joining.post(&format!("/api/agent/clusters/{other}/nodes/register"), &copy).await?.expect(201)?;
+
     let nodes = format!("/clusters/{other}/api/v1/nodes");
     admin.get(&format!("{nodes}/a/proxy/healthz")).await?.expect(200)?;
     let refusal = admin.get(&format!("{nodes}/a/proxy/metrics/resource")).await?.expect(404)?;

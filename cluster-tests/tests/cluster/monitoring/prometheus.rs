@@ -1,4 +1,5 @@
-//! [`Prometheus`] and `promtool` of Debian, from the programs of test hosts.
+//! Runs Debian's [`Prometheus`] and `promtool` for the tests of monitoring. Both come from the directory of programs
+//! that `cargo xtask nodes` installs for test hosts.
 
 use std::path::{Path, PathBuf};
 
@@ -9,13 +10,14 @@ use cluster_tests::process::Process;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-/// The words that run a program with the libraries that it was installed with.
+/// Returns the command line that runs a program with the libraries that it was installed with.
 pub(crate) fn command(name: &str) -> Result<Vec<String>> {
     let root = std::env::var_os("QUILTD_NODE_PROGRAMS").map(PathBuf::from);
     let root = root.filter(|root| root.join("usr/bin").join(name).exists());
     let root = root.with_context(|| {
         format!("this test needs {name}: set QUILTD_NODE_PROGRAMS to what `cargo xtask nodes` prints")
     })?;
+
     let libraries = root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
     let mut files = std::fs::read_dir(&libraries)?.flatten();
     let loader = files.find(|file| file.file_name().to_string_lossy().starts_with("ld-linux")).context("no loader")?;
@@ -28,6 +30,7 @@ pub(super) async fn lint_metrics(directory: &Path, text: &str) -> Result<()> {
     let words = command("promtool")?;
     let file = directory.join("scraped");
     std::fs::write(&file, text)?;
+
     let mut promtool = tokio::process::Command::new(&words[0]);
     let output =
         promtool.args(&words[1..]).args(["check", "metrics"]).stdin(std::fs::File::open(file)?).output().await?;
@@ -35,7 +38,7 @@ pub(super) async fn lint_metrics(directory: &Path, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// It is killed when dropped.
+/// A running Prometheus server, which is killed when dropped.
 pub(super) struct Prometheus {
     _process: Process,
     client: Client,
@@ -52,6 +55,7 @@ impl Prometheus {
         });
         std::fs::write(directory.join("alerts.yaml"), rules)?;
         std::fs::write(directory.join("prometheus.yml"), config.to_string())?;
+
         let mut words = command("prometheus")?;
         let address = free_address(1)?;
         words.extend([
@@ -60,6 +64,7 @@ impl Prometheus {
             format!("--web.listen-address={address}"),
             "--scrape.discovery-reload-interval=100ms".to_owned(),
         ]);
+
         let mut process = Process::new(words.remove(0).into(), words, directory.join("prometheus.log"));
         process.start()?;
         Ok(Self {
@@ -68,14 +73,14 @@ impl Prometheus {
         })
     }
 
-    /// The labels of the series that an expression has now.
+    /// Evaluates an expression, and returns the labels of each series in its result.
     pub(super) async fn query(&self, expression: &str) -> Result<Vec<Value>> {
         let request = self.client.request(Method::GET, "/api/v1/query").query(&[("query", expression)]);
         let answer = self.client.send(request).await?.expect(200)?;
         Ok(elements(&answer["data"]["result"]).map(|series| series["metric"].clone()).collect())
     }
 
-    /// The rules, with their `state`.
+    /// Returns the alert rules with their `state`. Fails until all have been evaluated.
     pub(super) async fn rules(&self) -> Result<Vec<Value>> {
         let answer = self.client.get("/api/v1/rules").await?.expect(200)?;
         let rules: Vec<Value> = elements(&answer["data"]["groups"][0]["rules"]).cloned().collect();

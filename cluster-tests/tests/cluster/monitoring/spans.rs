@@ -1,4 +1,5 @@
-//! The logs of the replicas have the ids of requests, and the objects of reconciles and of the scheduler.
+//! Tests the tracing spans in the replicas' logs: lines have the ID of their request, or the object that a controller
+//! reconciles or the scheduler places.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::client::{CONFIG_MAPS, Client, Credential, PODS, Reply};
@@ -39,7 +40,7 @@ fn find_line(cluster: &Cluster, replica: u16, message: &str, span: &Value) -> Re
 async fn follower_and_leader_log_the_id_of_a_request() -> Result<()> {
     let cluster = start_with_debug_log(3).await?;
     let small = json!({"metadata": {"generateName": "a"}});
-    // Another thread plans a large write.
+    // A large write is planned on another thread, to which the span has to follow.
     let large = json!({"metadata": {"generateName": "a"}, "data": {"a": "a".repeat(20_000)}});
 
     for (id, path, body, message) in [
@@ -48,7 +49,7 @@ async fn follower_and_leader_log_the_id_of_a_request() -> Result<()> {
         ("quilt", "/api/admin/tenants/default/keys", Some(&json!({})), "received a forwarded write"),
         ("\"},\t\"level\":\"\\", "/api/admin/status?from=leader", None, "received a forwarded request"),
     ] {
-        // It is sent again if the leader has changed meanwhile.
+        // The request is sent again if the leader has changed meanwhile.
         until(id, || async {
             let (leader, follower) = cluster.leader_and_follower().await?;
             send_with_id(&cluster.admin(follower)?, id, path, body).await?;

@@ -1,4 +1,4 @@
-//! The packages for arm64 in an emulated machine. `cargo xtask dist --arch arm64 --test` runs this test.
+//! Tests the packages for arm64 in an emulated machine. `cargo xtask dist --arch arm64 --test` runs this test.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,9 +14,11 @@ use crate::stored_data;
 #[ignore = "tests the packages of cargo xtask dist --arch arm64 --test; needs root"]
 fn the_readme_works_on_arm64() -> Result<()> {
     let emulator = std::env::var_os("QUILTD_EMULATOR").context("run cargo xtask dist --arch arm64 --test")?;
-    // The machine can read the build results.
+
+    // The inputs are put beside the program, because the machine can read that directory.
     let inputs = tempfile::tempdir_in(binary::quiltd()?.parent().context("the program is in a directory")?)?;
     stored_data::unpack("0ee09c2", &inputs.path().join("released"))?;
+
     let blocks = load_readme_with_failover()?.blocks;
     let commands: String = blocks.iter().map(|block| block.text.as_str()).collect();
     // The machine has no registry, and `quiltd dev` has these images for that case.
@@ -29,6 +31,7 @@ fn the_readme_works_on_arm64() -> Result<()> {
         .arg(inputs.path())
         .env("QUILTD_NODE_PROGRAMS", emulator)
         .output()?;
+
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).replace('\r', "");
     let shown: String = blocks.iter().filter_map(|block| block.output.as_deref()).collect();
     ensure!(

@@ -1,4 +1,4 @@
-//! `install.sh`, with releases whose program is a script that prints its arguments and its input.
+//! Tests `scripts/install.sh` with fake releases, whose program is a script that prints its arguments and its input.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::expect_output;
 
-/// Makes the directories `1`, `2`, and `broken`, whose program fails.
+/// Makes the releases `1`, `2` (which is signed) and `broken` (whose program fails), each in a directory of that name.
 const RELEASES: &str = r#"
 for version in 1 2 broken; do
     mkdir -p $version files/bin files/share/quiltd
@@ -26,10 +26,11 @@ for key in releaser other; do
 done
 openssl dgst -sha256 -sign releaser.key -out 2/SHA256SUMS.sig 2/SHA256SUMS"#;
 
-/// Returns the directory of the releases and its URL.
+/// Serves the releases over HTTP on loopback, and returns their directory and its URL.
 fn serve_releases() -> Result<(TempDir, String)> {
     let directory = tempfile::Builder::new().prefix("with space").tempdir()?;
     expect_output(directory.path(), RELEASES, "")?;
+
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let url = format!("http://{}", listener.local_addr()?);
     let root = directory.path().to_owned();
@@ -37,14 +38,16 @@ fn serve_releases() -> Result<(TempDir, String)> {
     Ok((directory, url))
 }
 
-/// Below `/cut`, the connection ends in the middle of a tarball.
+/// Answers one request with a file. For paths below `/cut`, the connection ends in the middle of a tarball.
 fn send_file(mut stream: &TcpStream, root: &Path) -> Result<()> {
     let head: Vec<_> =
         BufReader::new(stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
     let path = head.first().and_then(|line| line.split(' ').nth(1)).context("no request")?;
+
     let file = std::fs::read(root.join(path.trim_start_matches("/cut").trim_start_matches('/')));
     let (status, body) = file.map_or_else(|_| ("404 Not Found", Vec::new()), |body| ("200 OK", body));
     let is_cut = path.starts_with("/cut") && path.ends_with(".gz");
+
     write!(stream, "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len())?;
     Ok(stream.write_all(&body[..if is_cut { body.len() / 2 } else { body.len() }])?)
 }
@@ -121,6 +124,7 @@ fn a_failure_changes_nothing() -> Result<()> {
         touch empty/SHA256SUMS; cat {1,2}/SHA256SUMS > both/SHA256SUMS
         cp -r 1 forged; cp 2/SHA256SUMS.sig forged";
     expect_output(directory.path(), prepare, "installed …")?;
+
     for (arguments, error, code) in [
         ("--from $url/wrong", "quiltd-2-… has the checksum …, but SHA256SUMS has …", 1),
         ("--from $url/cut/2", "cannot download ….tar.gz; nothing was installed", 1),

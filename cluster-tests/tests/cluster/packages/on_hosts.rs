@@ -1,4 +1,5 @@
-//! The real packages on hosts with a newer Debian and its systemd. `cargo xtask dist --test` runs these tests.
+//! Tests the real packages on simulated hosts with a newer Debian and its systemd. `cargo xtask dist --test` runs these
+//! tests.
 
 use std::process::Command;
 use std::time::Instant;
@@ -18,9 +19,11 @@ const JOURNALS: &str = r#"for host in /run/hosts/*; do
 async fn run_on_hosts(count: u8, test: impl AsyncFnOnce(&Hosts) -> Result<()>) -> Result<()> {
     let packages = std::env::var_os("QUILTD_DIST").context("QUILTD_DIST is not set: run cargo xtask dist --test")?;
     let hosts = Hosts::start_with_systemd(count).await?;
+
     hosts.run("mkdir target").await?;
     let copy = format!("/proc/{}/root/root/target/dist", hosts.pid());
     ensure!(Command::new("cp").arg("-rH").arg(packages).arg(copy).status()?.success());
+
     match test(&hosts).await {
         Ok(()) => Ok(()),
         Err(error) => Err(error.context(hosts.run(JOURNALS).await? + &hosts.logs(5).await)),
@@ -94,7 +97,7 @@ async fn the_first_cluster_works_under_the_real_units() -> Result<()> {
     Ok(())
 }
 
-/// The same package with a higher version.
+/// Builds `next.deb`, which is the same package with a higher version.
 const NEXT_PACKAGE: &str = "dpkg-deb --raw-extract quiltd.deb next
     sed -i '/^Version:/s/$/+1/' next/DEBIAN/control; dpkg-deb -Znone --build next next.deb";
 
@@ -119,6 +122,7 @@ async fn the_deb_is_installed_upgraded_and_purged() -> Result<()> {
     ];
     let prelude = "units='quiltd quiltd-agent'
         show_programs() { for pid in $(systemctl show -P MainPID $units); do readlink /proc/$pid/exe; done; }";
+
     run_on_hosts(1, async |hosts| {
         hosts.run("scp -r target/dist root@10.0.0.1:; scp target/dist/*.deb root@10.0.0.1:quiltd.deb").await?;
         for (script, expected) in steps {
@@ -142,14 +146,17 @@ async fn the_manual_works_under_the_real_units() -> Result<()> {
         check_confinement(hosts).await?;
         check_reload(hosts).await?;
         check_restarts(hosts).await?;
+
         hosts.run("quiltd operator snapshot take; quiltd operator snapshot list | grep _manual").await?;
         hosts
             .run("quiltd operator snapshot save cp.quilt; quiltd operator snapshot verify cp.quilt --root-key root.key")
             .await?;
+
         for page in [pages::FLOATING_ADDRESS, "docs/operate/configuration.md", pages::MORE_HOSTS, pages::LOGINS] {
             hosts.follow_page(page).await?;
         }
-        // A crash would go unnoticed otherwise.
+
+        // systemd restarts a unit that crashes, so only the journal would show a crash.
         for n in 1..=4 {
             expect_on(hosts, n, "journalctl --unit 'quiltd*' | sed -n '/Scheduled restart job/p'", "").await?;
         }
@@ -172,6 +179,7 @@ async fn the_unit_allows_other_settings_and_data_that_root_wrote() -> Result<()>
         as_admin status --wait; as_admin tenant create acme
         quiltd setup server; systemctl restart quiltd
         as_admin status --wait; as_admin tenant list -o name | grep acme; ps -C quiltd -o user=";
+
     run_on_hosts(2, async |hosts| {
         hosts.run("for n in 1 2; do scp -r target/dist root@10.0.0.$n:; done").await?;
         expect_on(hosts, 1, settings, "…\nquiltd\nquiltd").await?;
@@ -187,6 +195,7 @@ async fn systemd_restarts_a_replica_that_hangs() -> Result<()> {
     let shorten_timeout = r"mkdir -p /etc/systemd/system/quiltd.service.d
         printf '[Service]\nWatchdogSec=12\n' > /etc/systemd/system/quiltd.service.d/watchdog.conf
         systemctl daemon-reload; systemctl restart quiltd; quiltd status --wait";
+
     run_on_hosts(1, async |hosts| {
         hosts.run("scp -r target/dist root@10.0.0.1:").await?;
         hosts.run_on(1, "sh dist/install.sh server").await?;
@@ -205,7 +214,7 @@ async fn systemd_restarts_a_replica_that_hangs() -> Result<()> {
     .await
 }
 
-/// The replica that the page has started from the image serves without root, and stops when asked.
+/// Checks that the replica that the page has started from the image serves without root, and stops when asked.
 async fn check_container(hosts: &Hosts) -> Result<()> {
     until("the container is ready", || hosts.run("curl --fail --insecure https://10.0.0.5:6443/readyz")).await?;
     expect_on(hosts, 5, "stat -c '%u %a' /srv/quiltd/data; ctr task kill quiltd", "65532 700").await?;
@@ -213,13 +222,15 @@ async fn check_container(hosts: &Hosts) -> Result<()> {
     expect_on(hosts, 5, "ctr task delete quiltd", "").await
 }
 
-/// systemd leaves out what a host does not support, so this asks the kernel too.
+/// Checks the sandboxing of the units. systemd silently skips what a host does not support, so this asks the kernel
+/// too.
 #[expect(clippy::print_stdout, reason = "the ratings are a result of this test")]
 async fn check_confinement(hosts: &Hosts) -> Result<()> {
     for (n, arguments) in [(1, "quiltd --threshold 20"), (4, "quiltd-agent")] {
         let report = hosts.run_on(n, &format!("systemd-analyze security {arguments}")).await?;
         println!("{}", report.lines().last().unwrap_or_default());
     }
+
     let script = "cd /proc/$(systemctl show -P MainPID quiltd)
         stat -c %U .; grep -E '^(CapBnd|NoNewPrivs|Seccomp):' status; touch root/etc/file || :";
     let expected = "quiltd\nCapBnd: 0000000000000000\nNoNewPrivs: 1\nSeccomp: 2\n… Read-only file system";
@@ -237,12 +248,13 @@ async fn check_reload(hosts: &Hosts) -> Result<()> {
     Ok(())
 }
 
-/// A container outlives both kinds of restart of its agent.
+/// Checks that a container outlives a restart of its agent, both by `quiltd operator restart` and by systemd.
 async fn check_restarts(hosts: &Hosts) -> Result<()> {
     let mirror = r#"echo 'mirrors: {docker.io: {endpoint: ["http://10.0.0.254:5000"]}}' > /etc/quiltd/registries.yaml
         quiltd setup agent --registries-file /etc/quiltd/registries.yaml"#;
     hosts.run_on(4, mirror).await?;
     hosts.run("kubectl run web --image nginx:1.22; kubectl wait --for=condition=Ready pod/web --timeout=2m").await?;
+
     let find_process = "pgrep --oldest --exact nginx";
     let process = hosts.run_on(4, find_process).await?;
     for restart in ["quiltd operator restart --agents --yes", "ssh -n root@10.0.0.4 systemctl restart quiltd-agent"] {

@@ -1,4 +1,5 @@
-//! One cluster from a backup.
+//! Tests `quiltd restore --from BACKUP`, which brings back the objects of one cluster from a backup of the whole
+//! control plane.
 
 use std::fs;
 use std::path::Path;
@@ -19,6 +20,7 @@ async fn a_cluster_comes_back_from_any_backup() -> Result<()> {
     let cli = Cli::of(&cluster, 1)?;
     let admin = cluster.admin(1)?;
     let before = read_shop(&admin, &id).await?;
+
     let saved = format!("{}/saved", cluster.directory().display());
     let local = Cli::of(&cluster, 3)?.run("operator snapshot take -o name --no-discovery").await?;
     let (dir, name) = local.rsplit_once('/').context("a path")?;
@@ -29,8 +31,10 @@ async fn a_cluster_comes_back_from_any_backup() -> Result<()> {
         ensure!(read_shop(&admin, &id).await? == before, "{from}");
         Ok(())
     };
-    // Only replica 3 has it.
+
+    // Only replica 3 has this backup.
     restore(name).await?;
+
     cli.run(&format!("operator snapshot schedule --off --to s3://b/p {store}")).await?;
     let uploaded = cli.run("operator snapshot take -o jsonpath={.backups[1].name}").await?;
     cli.run("operator keys rotate-root --yes").await?;
@@ -45,6 +49,7 @@ async fn a_cluster_comes_back_from_any_backup() -> Result<()> {
         expect(&tenant, &line, 1, "a valid admin key is required").await?;
         expect(&cli.with_key(&viewer), &line, 1, "admin key").await?;
     }
+
     for (query, status) in [
         (format!("clusters?name={saved}"), 404),
         (format!("export?name={uploaded}&cluster=none"), 404),
@@ -56,6 +61,7 @@ async fn a_cluster_comes_back_from_any_backup() -> Result<()> {
     cli.run("tenant delete acme --now --yes").await?;
     let line = format!("restore --cluster prod --from {name}");
     until("the cluster is gone", || expect(&cli, &line, 3, "add --into NAME")).await?;
+
     create_tenant(&cluster, "beta").await?;
     expect(&cli, &line, 3, "the backup has no cluster 'prod' of tenant").await?;
     expect(&cli, &format!("restore --from {name} --into prod"), 2, &format!("prod (ID {id}")).await?;
@@ -68,6 +74,7 @@ async fn a_cluster_comes_back_from_any_backup() -> Result<()> {
     fs::write(&local, bytes)?;
     let refusal = cluster.admin(3)?.get(&format!("/api/admin/backups/clusters?name={local}")).await?.expect(400)?;
     ensure!(refusal.to_string().contains("has checksum") && !Path::new(dir).join("unpacked").exists(), "{refusal}");
+
     cluster.passed();
     Ok(())
 }
@@ -84,11 +91,13 @@ async fn a_backup_of_the_release_is_cloned_into_another_control_plane() -> Resul
         if name == "cp" {
             expect(&cli, &line, 5, "with --root-key FILE").await?;
         }
+
         let id = cli.run(&format!("{line} --root-key {released}/root.key")).await?;
         let path = format!("/clusters/{id}/api/v1/namespaces/default/secrets/before");
         let secret = cluster.admin(1)?.get(&path).await?.expect(200)?;
         ensure!(secret["data"].as_object().is_some_and(|data| !data.is_empty()), "{secret}");
     }
+
     cluster.passed();
     Ok(())
 }

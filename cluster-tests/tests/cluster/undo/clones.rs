@@ -1,4 +1,4 @@
-//! Clones, and the files of `quiltd cluster export`.
+//! Tests `quiltd restore --into`, which clones a cluster, and restores from the files of `quiltd cluster export`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -16,12 +16,14 @@ async fn a_clone_is_complete_or_absent() -> Result<()> {
     let (cli, id) = create_tenant(&cluster, "acme").await?;
     let admin = cluster.admin(1)?;
     let before = read_shop(&admin, &id).await?;
+
     let file = cluster.directory().join("invalid.json");
     let mut export: Value = serde_json::from_str(&cli.run("cluster export prod").await?)?;
     let invalid =
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "Not_Valid", "namespace": "shop"}});
     export["items"].as_array_mut().context("items")?.push(invalid);
     fs::write(&file, export.to_string())?;
+
     expect(&cli, &format!("restore --from {} --yes", file.display()), 1, "Not_Valid").await?;
     expect(&cli, &format!("restore --from {} --into copy --yes", file.display()), 1, "'copy' was not created").await?;
     expect(&cli, "restore --into copy --dry-run", 0, "plan: create cluster 'copy' with").await?;
@@ -36,11 +38,12 @@ async fn a_clone_is_complete_or_absent() -> Result<()> {
     admin.delete(&format!("{}/secrets/web", shop(&id))).await?.expect(200)?;
     ensure!(read_shop(&admin, &text(&copy["id"])).await? == before);
 
-    // What an operator clones belongs to the same tenant.
+    // A clone that an operator makes belongs to the tenant of the original.
     let line = format!("restore --cluster prod -n shop --at {} --into past --yes", export["revision"]);
     let past = Cli::of(&cluster, 1)?.run(&format!("{line} -o jsonpath={{.cluster.id}}")).await?;
     ensure!(read_shop(&admin, &past).await? == before);
     expect(&cli, "cluster list", 0, &past).await?;
+
     cluster.passed();
     Ok(())
 }
@@ -51,11 +54,13 @@ async fn exports_are_read_as_people_save_them() -> Result<()> {
     let (cli, id) = create_tenant(&cluster, "acme").await?;
     let admin = cluster.admin(1)?;
     let before = read_shop(&admin, &id).await?;
+
     let file = cluster.directory().join("shop.json");
     let outside = format!("/clusters/{id}/api/v1/namespaces/default/configmaps");
     admin.post(&outside, &json!({"metadata": {"name": "outside"}})).await?.expect(201)?;
     expect(&cli, &format!("cluster export prod -n shop {}", file.display()), 0, "objects at revision").await?;
     ensure!(fs::metadata(&file)?.permissions().mode() & 0o777 == 0o600);
+
     let json = fs::read_to_string(&file)?;
     let yaml = cli.run("cluster export prod -n shop -o yaml").await?;
     let windows = format!("\u{feff}{}\r\n", json.replace('\n', " \r\n"));
@@ -70,6 +75,7 @@ async fn exports_are_read_as_people_save_them() -> Result<()> {
         expect(&cli, &restore, 0, "restored 1 object;").await?;
         ensure!(read_shop(&admin, &id).await? == before);
     }
+
     expect(&cli, &format!("{restore} -n default"), 3, "only the namespace 'shop'").await?;
     for (saved, code, error) in [
         (&json.as_bytes()[..json.len() - 9], 1, "is incomplete or invalid"),
@@ -81,10 +87,12 @@ async fn exports_are_read_as_people_save_them() -> Result<()> {
         fs::write(&file, saved)?;
         expect(&cli, &restore, code, error).await?;
     }
+
     let piped = cli.shell("quiltd cluster export prod | quiltd restore --from - --prune --yes").await?;
     ensure!(piped.status.success() && piped.stdout.ends_with(b"nothing was changed\n"), "{piped:?}");
     admin.get(&format!("{outside}/outside")).await?.expect(200)?;
     ensure!(read_shop(&admin, &id).await? == before);
+
     cluster.passed();
     Ok(())
 }

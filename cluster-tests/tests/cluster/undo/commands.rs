@@ -1,4 +1,4 @@
-//! `quiltd undo` takes back commands of kubectl, Helm and quiltd itself.
+//! Tests that `quiltd undo` takes back commands of kubectl, Helm and quiltd itself.
 
 use cluster_tests::kubectl::Kubectl;
 use cluster_tests::programs::Programs;
@@ -36,6 +36,7 @@ async fn an_undo_succeeds_only_if_it_has_done_what_was_meant() -> Result<()> {
     let cli = Cli::of(&cluster, 1)?;
     let admin = cluster.admin(1)?;
     let key = cluster.directory().join("ann.key");
+
     for name in ["one", "two"] {
         cli.run(&format!("workload create {name} --image none")).await?;
     }
@@ -61,9 +62,11 @@ async fn an_undo_succeeds_only_if_it_has_done_what_was_meant() -> Result<()> {
     admin.patch(&format!("{claims}/data/status"), &json!({"status": {"phase": "Bound"}})).await?.expect(200)?;
     admin.delete(&format!("{claims}/data")).await?.expect(200)?;
     admin.wait_for(&format!("{claims}/data"), 404).await?;
-    let [output, errors] = <[String; 2]>::from(cli.exits("undo last --yes -o json", 1).await?);
+
+    let (output, errors) = cli.exits("undo last --yes -o json", 1).await?;
     ensure!(errors.contains("not everything came back:\n  persistentvolumeclaims default/data"), "{errors}");
     ensure!(serde_json::from_str::<Value>(&output)?["incomplete"][0].is_string(), "{output}");
+
     cluster.passed();
     Ok(())
 }
@@ -75,6 +78,7 @@ async fn commands_of_kubectl_are_taken_back() -> Result<()> {
     let cli = Cli::of(&cluster, 1)?;
     let kubectl = Kubectl::new(&cluster)?;
     let read_uids = async || kubectl.run_with(&["get", "-f", "-", "-o", "jsonpath={..uid}"], OBJECTS).await;
+
     kubectl.run_with(&["apply", "-f", "-"], OBJECTS).await?;
     let created = cli.run("undo -o jsonpath={.commands[0].id}").await?;
     let before = read_uids().await?;
@@ -98,9 +102,11 @@ async fn commands_of_kubectl_are_taken_back() -> Result<()> {
 
     expect(&cli, &format!("undo {deleted} --yes"), 0, "restored 3 objects;").await?;
     ensure!(read_uids().await? == before);
+
     kubectl.run_with(&["apply", "-f", "-"], BROKEN_WEBHOOK).await?;
     expect(&cli, "undo last --yes", 0, "waiting for the webhooks of 1 object\nrestored 1 object").await?;
     ensure!(kubectl.run(&["get", "configmap", "one", "-o", "jsonpath={.data.k}"]).await? == "v");
+
     kubectl.run(&["label", "configmap", "one", "a=b"]).await?;
     expect(&cli, &format!("undo {created} --yes"), 1, "configmaps default/one: quilt:admin has changed it since")
         .await?;
@@ -117,6 +123,7 @@ async fn commands_of_kubectl_are_taken_back() -> Result<()> {
     ] {
         expect(&cli, &format!("undo {line}"), code, error).await?;
     }
+
     cluster.passed();
     Ok(())
 }
@@ -132,6 +139,7 @@ async fn helm_goes_on_after_an_undo_of_its_commands() -> Result<()> {
     fs::write(&key, &manifest.api_key)?;
     let key = key.display().to_string();
     let arguments = ["chart_undo.py", "--address", &replica.api, "--ca", &manifest.ca, "--token-file", &key];
+
     Programs::new(&cluster, replica)?.run("python", &arguments).await?;
     cluster.passed();
     Ok(())

@@ -1,4 +1,5 @@
-//! The allowance of a request leaves room for large restores, exports and undos. Only a real replica measures their memory.
+//! Tests that the memory limit of a single request leaves room for large restores, exports and undos. Only a real
+//! replica measures that memory.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +55,7 @@ async fn restore_undo_and_copy(count: usize) -> Result<()> {
     Ok(())
 }
 
-/// It is paused, so that no ReplicaSet adds to the cost of the test.
+/// Builds a Deployment. It is paused, so that no ReplicaSet adds to the cost of the test.
 fn build_deployment(number: usize) -> Value {
     let name = format!("web-{number}");
     let labels = json!({"app": name});
@@ -85,7 +86,7 @@ async fn restore(tenant: &Tenant, request: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Returns the name, the UID and the spec of each.
+/// Returns the name, the UID and the spec of each Deployment.
 async fn list_deployments(tenant: &Tenant) -> Result<BTreeSet<[String; 3]>> {
     let list = tenant.next().get(&tenant.kubernetes_path(DEPLOYMENTS)).await?.expect(200)?;
 
