@@ -21,7 +21,8 @@ const SECRET: &str = "Zk3vQ9xWm1Tb7RyLp5Hd";
 async fn expect(cli: &Cli, line: &str, code: i32, part: &str) -> Result<String> {
     let (out, err) = cli.exits(&format!("operator snapshot {line}"), code).await?;
     let all = format!("{out}{err}");
-    ensure!(all.contains(part) && !all.contains(SECRET), "{line} shows a key, or does not say {part:?}:\n{all}");
+    ensure!(all.contains(part), "{line} shows a key, or does not say {part:?}:\n{all}");
+    ensure!(!all.contains(SECRET), "{line} shows a key, or does not say {part:?}:\n{all}");
     Ok(out.trim().to_owned())
 }
 
@@ -98,7 +99,9 @@ async fn local_backups_are_taken_pruned_and_missed() -> Result<()> {
     expect(&cli, "prune", 5, "add --yes").await?;
     ensure!(Path::new(&expired).exists());
     expect(&cli, "prune --yes", 0, "deleted 1 backup").await?;
-    ensure!(!Path::new(&expired).exists() && dir.join("mine.quilt").exists() && fs::read_dir(&dir)?.count() == 3);
+    ensure!(!Path::new(&expired).exists());
+    ensure!(dir.join("mine.quilt").exists());
+    ensure!(fs::read_dir(&dir)?.count() == 3);
 
     let verify = format!("verify {} --root-key {}/root.key", dir.display(), data.display());
     expect(&cli, &verify, 0, &format!("'{newest}' is intact")).await?;
@@ -143,7 +146,9 @@ async fn what_leaves_the_host_is_encrypted() -> Result<()> {
     expect(&cli, &format!("save {dir}/plain --plain"), 0, "saved").await?;
     let plain = fs::read(format!("{dir}/plain"))?;
     let mut saved = fs::read(format!("{dir}/saved"))?;
-    ensure!(has_text(&plain, VALUE) && !has_text(&plain, SECRET) && !has_text(&saved, VALUE));
+    ensure!(has_text(&plain, VALUE));
+    ensure!(!has_text(&plain, SECRET));
+    ensure!(!has_text(&saved, VALUE));
     ensure!(mock.state().objects.values().map(|object| has_text(object, VALUE)).eq([false]));
 
     let released = admin.request(reqwest::Method::GET, "/api/admin/snapshot").send().await?.bytes().await?;
@@ -217,7 +222,8 @@ async fn failures_of_the_store_are_reported() -> Result<()> {
 
     fill_state(&cluster.admin(1)?, 9).await?;
     ensure!(expect(&cli, "take -o name", 1, "planted").await?.ends_with("_manual.quilt"), "the local one is missing");
-    ensure!(mock.state().aborted_uploads > 0 && !cluster.log(1)?.contains(SECRET));
+    ensure!(mock.state().aborted_uploads > 0);
+    ensure!(!cluster.log(1)?.contains(SECRET));
 
     expect(&cli, "schedule --local-only", 0, "target     none").await?;
     wait_for_status(&cli, "s3://", false).await?;
@@ -253,7 +259,8 @@ async fn a_new_leader_uploads_no_second_copy() -> Result<()> {
     cluster.kill(leader).await?;
     let mut after = list_periods(&cluster).await?;
     after.retain(|period| before.contains(period));
-    ensure!(!before.is_empty() && after == before, "{before:?}, then {after:?}");
+    ensure!(!before.is_empty(), "{before:?}, then {after:?}");
+    ensure!(after == before, "{before:?}, then {after:?}");
 
     cluster.passed();
     Ok(())

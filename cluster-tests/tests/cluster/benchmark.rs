@@ -58,7 +58,8 @@ fn counts_are_within_their_goals() -> Result<()> {
     let (table, written) = run("store", &arguments)?;
     for (name, most) in rows {
         let ours = read_figure(&written, name).with_context(|| table.clone())?;
-        ensure!(ours > 0.0 && ours <= *most, "{name} is {ours}, more than {most}: {table}");
+        ensure!(ours > 0.0, "{name} is {ours}, more than {most}: {table}");
+        ensure!(ours <= *most, "{name} is {ours}, more than {most}: {table}");
     }
     Ok(())
 }
@@ -107,7 +108,8 @@ fn every_row_of_the_comparison_with_upstream_is_measured() -> Result<()> {
     ];
     for name in upstream::names().filter(|name| *name != "cluster-idle").chain(parts) {
         let is_paired = elements(&written["rows"]).any(|row| row["row"] == name && row["peer"].is_number());
-        ensure!(is_paired && read_figure(&written, name)? >= 0.0, "{name} is missing: {table}");
+        ensure!(is_paired, "{name} is missing: {table}");
+        ensure!(read_figure(&written, name)? >= 0.0, "{name} is missing: {table}");
     }
     Ok(())
 }

@@ -75,10 +75,8 @@ async fn a_budget_is_shared_by_all_writers_and_outlives_the_leader() -> Result<(
     admin.patch(&format!("{SETS}/a"), &json!({"spec": {"replicas": 1_000}})).await?.expect(200)?;
 
     let (list, warning) = cli.exits("tenant list", 0).await?;
-    ensure!(
-        list.contains("/64MiB") && warning.contains("'default' is at or near its budget: pods 12/12"),
-        "{list}{warning}"
-    );
+    ensure!(list.contains("/64MiB"), "{list}{warning}");
+    ensure!(warning.contains("'default' is at or near its budget: pods 12/12"), "{list}{warning}");
 
     cluster.kill(leader).await?;
     cluster.recover(&[leader]).await?;

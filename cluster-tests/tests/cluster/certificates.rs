@@ -70,7 +70,8 @@ async fn expired_certificates_are_renewed() -> Result<()> {
 
     let cli = Cli::of(&cluster, 1)?;
     let valid = |days: Vec<u64>| {
-        ensure!(days.len() == 6 && days.iter().all(|days| *days >= 364), "days left: {days:?}");
+        ensure!(days.len() == 6, "days left: {days:?}");
+        ensure!(days.iter().all(|days| *days >= 364), "days left: {days:?}");
         Ok(())
     };
     until("all certificates are valid for a year", || async { valid(days_left(&cli).await?) }).await?;
@@ -93,7 +94,8 @@ async fn expired_certificates_are_renewed() -> Result<()> {
     // The CAs are replaced, while all clients of this test trust only the first CA.
     cli.run("operator certs rotate --authorities").await?;
     let listed = cli.run("operator certs list").await?;
-    ensure!(listed.matches("serving CA 2").count() == 6 && listed.matches("peer CA 2").count() == 6, "{listed}");
+    ensure!(listed.matches("serving CA 2").count() == 6, "{listed}");
+    ensure!(listed.matches("peer CA 2").count() == 6, "{listed}");
     for id in &ids {
         cluster.admin(*id)?.get(&format!("{CONFIG_MAPS}/after")).await?.expect(200)?;
     }

@@ -63,7 +63,8 @@ async fn only_a_void_run_is_repeated() -> Result<()> {
             seeds.push(seed);
             Ok(outcomes[seeds.len() - 1])
         });
-        ensure!(outcome.await? == outcomes[runs - 1] && seeds == [7, 8][..runs], "{outcomes:?}: {seeds:?}");
+        ensure!(outcome.await? == outcomes[runs - 1], "{outcomes:?}: {seeds:?}");
+        ensure!(seeds == [7, 8][..runs], "{outcomes:?}: {seeds:?}");
     }
     Ok(())
 }
@@ -234,7 +235,8 @@ fn a_broken_promise_is_reported_and_kept() -> Result<()> {
     }
 
     let report: serde_json::Value = serde_json::from_slice(&fs::read(directory.path().join("report.json"))?)?;
-    ensure!(report["outcome"] == "fail" && report["runs"][0]["seed"] == 4, "{}", report["outcome"]);
+    ensure!(report["outcome"] == "fail", "{}", report["outcome"]);
+    ensure!(report["runs"][0]["seed"] == 4, "{}", report["outcome"]);
     Ok(())
 }
 
@@ -264,7 +266,8 @@ async fn void(scenario: &'static Scenario, setting: &Setting) -> Result<Vec<Void
     let (report, directory) = run_once(scenario, setting, SEED).await?;
     let place = directory.path().join("run");
     ensure!(report.outcome == Outcome::Void, "it is not void: {}", summary(&report, ""));
-    ensure!(report.kept.as_ref() == Some(&place) && place.join("replica-1.log").exists(), "its logs are not kept");
+    ensure!(report.kept.as_ref() == Some(&place), "its logs are not kept");
+    ensure!(place.join("replica-1.log").exists(), "its logs are not kept");
     Ok(report.void)
 }
 

@@ -70,12 +70,15 @@ async fn output_may_be_read_in_part() -> Result<()> {
 
     for line in ["status", "status -o json", "completions bash", "help operator", "operator raft list-peers"] {
         let output = cli.shell(&format!("quiltd {line} | head -n 1")).await?;
-        ensure!(output.status.success() && output.stderr.is_empty() && !output.stdout.is_empty(), "{line}: {output:?}");
+        ensure!(output.status.success(), "{line}: {output:?}");
+        ensure!(output.stderr.is_empty(), "{line}: {output:?}");
+        ensure!(!output.stdout.is_empty(), "{line}: {output:?}");
     }
 
     let lost = cli.shell("quiltd token create > /dev/full").await?;
     let stderr = String::from_utf8(lost.stderr)?;
-    ensure!(lost.status.code() == Some(1) && stderr.contains("cannot write to standard output"), "{stderr}");
+    ensure!(lost.status.code() == Some(1), "{stderr}");
+    ensure!(stderr.contains("cannot write to standard output"), "{stderr}");
 
     cluster.passed();
     Ok(())

@@ -80,13 +80,15 @@ async fn replicas_serve_the_files_and_allow_each_other() -> Result<()> {
         (INFO, ("origin", "null"), 200, "access-control-allow-origin", ""),
     ] {
         let response = send(&anybody, Method::GET, path, &[sent]).await?;
-        ensure!(response.status() == status && header(&response, name) == value, "{path} {sent:?}: {response:?}");
+        ensure!(response.status() == status, "{path} {sent:?}: {response:?}");
+        ensure!(header(&response, name) == value, "{path} {sent:?}: {response:?}");
     }
 
     let preflight = async |client: &Client, origin: &str| {
         let asked = [("origin", origin), ("access-control-request-headers", "authorization")];
         let response = send(client, Method::OPTIONS, CONFIG_MAPS, &asked).await?;
-        ensure!(response.status() == 204 && header(&response, "access-control-allow-headers") == "authorization");
+        ensure!(response.status() == 204);
+        ensure!(header(&response, "access-control-allow-headers") == "authorization");
         Ok(())
     };
     ensure!(preflight(&anybody, "https://other.test").await.is_err());
@@ -122,7 +124,8 @@ async fn a_token_stands_for_its_key() -> Result<()> {
     let owner = with(&admin, &acme["api_key"]);
 
     let (operator, session) = log_in(&admin).await?;
-    ensure!(session["user"] == "quilt:admin" && session["kind"] == "operator", "{session}");
+    ensure!(session["user"] == "quilt:admin", "{session}");
+    ensure!(session["kind"] == "operator", "{session}");
     ensure!(operator.post(SESSION, &json!({})).await?.expect(200)?["token"].is_null(), "a token renews itself");
 
     let create_cluster = async |client: &Client, tenant: &str| {
@@ -141,11 +144,13 @@ async fn a_token_stands_for_its_key() -> Result<()> {
     let made = owner.post("/api/keys", &json!({"role": "view", "ttl_secs": 3600})).await?.expect(201)?;
     let key = with(&admin, &made["api_key"]);
     let (viewer, session) = log_in(&key).await?;
-    ensure!(session["role"] == "view" && session["tenant_id"] == id, "{session}");
+    ensure!(session["role"] == "view", "{session}");
+    ensure!(session["tenant_id"] == id, "{session}");
     ensure!(session["expires_at"].as_u64() < made["expires_at"].as_u64().map(|end| end + 600), "{session}");
 
     let listed = viewer.get("/api/console/clusters").await?.expect(200)?["clusters"].take();
-    ensure!(elements(&listed).count() == 1 && listed[0]["tenant_name"] == "acme", "{listed}");
+    ensure!(elements(&listed).count() == 1, "{listed}");
+    ensure!(listed[0]["tenant_name"] == "acme", "{listed}");
     let shop = format!("/clusters/{}", text(&listed[0]["id"]));
     let maps = format!("{shop}{CONFIG_MAPS}");
 
@@ -221,10 +226,8 @@ async fn an_operator_who_views_gets_no_secret_of_a_tenant() -> Result<()> {
                 let path = format!("{path}?cluster_id=default&include_secrets={secrets}");
                 let body = json!({"cluster_id": "default", "include_secrets": secrets});
                 let reply = ask(&viewer, method.clone(), &path, body.clone()).await?;
-                ensure!(
-                    !reply.body.to_string().contains(VALUE) && (role == "view" || reply.status == 403),
-                    "{path}: {reply:?}"
-                );
+                ensure!(!reply.body.to_string().contains(VALUE), "{path}: {reply:?}");
+                ensure!(role == "view" || reply.status == 403, "{path}: {reply:?}");
                 if role == "view" && ask(&admin, method.clone(), &path, body).await?.body.to_string().contains(VALUE) {
                     shown_to_admin += 1;
                 }
@@ -282,7 +285,8 @@ async fn quiltd_ui_outlives_replicas() -> Result<()> {
 
     page.post(SESSION, &json!({"code": "mistyped"})).await?.expect(401)?;
     let session = page.post(SESSION, &code).await?.expect(200)?;
-    ensure!(session["user"] == "quilt:admin" && session["token"].is_null() != session["key"].is_null(), "{session}");
+    ensure!(session["user"] == "quilt:admin", "{session}");
+    ensure!(session["token"].is_null() != session["key"].is_null(), "{session}");
     page.post(SESSION, &code).await?.expect(401)?;
     page.get(STATUS).await?.expect(401)?;
 

@@ -91,7 +91,8 @@ async fn a_corrupt_state_is_replaced() -> Result<()> {
     let list = reader.get(CONFIG_MAPS).await?.expect(200)?;
     ensure!(count_ours(&list) == 40, "{list}");
     let log = cluster.log(victim)?;
-    ensure!(log.contains("the state is damaged or missing") && log.contains(".sst"), "it was not reported: {log}");
+    ensure!(log.contains("the state is damaged or missing"), "it was not reported: {log}");
+    ensure!(log.contains(".sst"), "it was not reported: {log}");
     ensure!(log.contains("restored the state from a peer"), "{log}");
     ensure!(data.join("damaged").is_dir(), "nothing was set aside");
 
@@ -254,7 +255,8 @@ async fn a_follower_recovers_from_a_full_disk() -> Result<()> {
     for id in cluster.ids() {
         wait_for_no_alarm(&cluster, id).await?;
     }
-    ensure!(!data.join("damaged").exists() && !data.join("damaged-log").exists(), "something was set aside");
+    ensure!(!data.join("damaged").exists(), "something was set aside");
+    ensure!(!data.join("damaged-log").exists(), "something was set aside");
 
     cluster.passed();
     Ok(())

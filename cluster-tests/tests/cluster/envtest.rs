@@ -75,7 +75,8 @@ async fn print_assets(dir: &Path) -> Result<PathBuf> {
 /// Asks a program for its flags as envtest does, and then starts it.
 async fn launch(program: PathBuf, flags: &str, log: PathBuf) -> Result<Process> {
     let help = Command::new(&program).arg("--help").output().await?;
-    ensure!(help.status.success() && !String::from_utf8_lossy(&help.stdout).contains("--insecure-port"), "{help:?}");
+    ensure!(help.status.success(), "{help:?}");
+    ensure!(!String::from_utf8_lossy(&help.stdout).contains("--insecure-port"), "{help:?}");
 
     let mut process = Process::new(program, flags.split_whitespace().map(str::to_owned).collect(), log);
     process.start()?;
@@ -214,7 +215,8 @@ async fn what_a_suite_writes_stays() -> Result<()> {
     let environment = Environment::start(flags).await?;
     let admin = &environment.admin;
     let log = environment.apiserver.output()?;
-    ensure!(log.contains("--feature-gates has no effect") && !log.contains("--cert-dir has no effect"), "{log}");
+    ensure!(log.contains("--feature-gates has no effect"), "{log}");
+    ensure!(!log.contains("--cert-dir has no effect"), "{log}");
 
     let written = write_objects(admin).await?;
     // These are more Secrets than any default limit allows.

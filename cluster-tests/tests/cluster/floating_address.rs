@@ -142,7 +142,8 @@ async fn check_elections(hosts: &Hosts) -> Result<()> {
 
 async fn check_refused(hosts: &Hosts, ip: &str, code: u8, why: &str) -> Result<()> {
     let printed = hosts.run(&format!("{SET} {ip} 2>&1 || echo exit $?")).await?;
-    ensure!(printed.contains(why) && printed.ends_with(&format!("exit {code}\n")), "{ip}: {printed}");
+    ensure!(printed.contains(why), "{ip}: {printed}");
+    ensure!(printed.ends_with(&format!("exit {code}\n")), "{ip}: {printed}");
     Ok(())
 }
 

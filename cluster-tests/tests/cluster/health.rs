@@ -212,7 +212,8 @@ async fn a_lost_voter_is_an_alarm() -> Result<()> {
     cluster.kill_all(&[leader, follower]).await?;
     cluster.restart(follower)?;
     let status = until("it answers", || cluster.status(follower)).await?;
-    ensure!(status["leader"].is_null() && status["failures_tolerated"] == 0, "{status}");
+    ensure!(status["leader"].is_null(), "{status}");
+    ensure!(status["failures_tolerated"] == 0, "{status}");
 
     cluster.passed();
     Ok(())

@@ -81,7 +81,8 @@ async fn a_view_key_only_reads() -> Result<()> {
     let admin = cluster.admin(1)?;
     let (token, _) = create(&admin, LOGIN_TOKENS, json!({"role": "view", "key_ttl_secs": 9000}), "/token").await?;
     let (viewer, key) = create(&token, "/api/admin/login", json!({"name": "support"}), "/key").await?;
-    ensure!(key["role"] == "view" && key["expires_at"].is_u64(), "{key}");
+    ensure!(key["role"] == "view", "{key}");
+    ensure!(key["expires_at"].is_u64(), "{key}");
 
     let binding = json!({"metadata": {"name": "all"}, "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
         "subjects": [{"kind": "Group", "name": "system:authenticated"}]});
@@ -159,7 +160,8 @@ async fn what_a_short_lived_key_creates_ends_with_it() -> Result<()> {
     }
 
     let left = admin.get(KEYS).await?.expect(200)?;
-    ensure!(elements(&left["keys"]).count() == 1 && left["login_tokens"] == json!([]), "{left}");
+    ensure!(elements(&left["keys"]).count() == 1, "{left}");
+    ensure!(left["login_tokens"] == json!([]), "{left}");
 
     cluster.passed();
     Ok(())
@@ -246,9 +248,8 @@ async fn the_first_key_of_a_lone_replica_is_replaced_for_good() -> Result<()> {
     admin.post(&format!("{ROOT_KEY}/saved"), &json!({"fingerprint": "other"})).await?.expect(409)?;
 
     cli.run(&format!("{export}/root.key")).await?;
-    ensure!(
-        read("root.key")? == read("lone/root.key")? && read("root.key")? == cli.run("operator keys export -").await?
-    );
+    ensure!(read("root.key")? == read("lone/root.key")?);
+    ensure!(read("root.key")? == cli.run("operator keys export -").await?);
     ensure!(fs::metadata(dir.join("root.key"))?.permissions().mode() & 0o777 == 0o600);
     wait_for_export_alarm(&admin, false).await?;
 

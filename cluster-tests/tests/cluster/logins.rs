@@ -141,7 +141,8 @@ async fn log_in_to_console(cluster: &Cluster, fetch_code: impl AsyncFn(&str) -> 
     let before = std::time::UNIX_EPOCH.elapsed()?.as_secs();
     let session = page.post(SESSION, &login).await?.expect(200)?;
     // The session outlasts the ID token, which is valid for an hour.
-    ensure!(session["user"] == "company:ada" && session["expires_at"].as_u64() > Some(before + 7 * 3600), "{session}");
+    ensure!(session["user"] == "company:ada", "{session}");
+    ensure!(session["expires_at"].as_u64() > Some(before + 7 * 3600), "{session}");
     page.post(SESSION, &login).await?.expect(401)?;
 
     let console = cluster.admin(2)?.with(Credential::Bearer(text(&session["token"])));

@@ -115,7 +115,8 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
     one.run_with(&["apply", "-f", "-"], MANIFEST).await?;
     wait_for_rollout(&two).await?;
     let pods = web_pods(&three).await?;
-    ensure!(pods.len() == 5 && pods.iter().all(is_ready), "five ready pods: {pods:#?}");
+    ensure!(pods.len() == 5, "five ready pods: {pods:#?}");
+    ensure!(pods.iter().all(is_ready), "five ready pods: {pods:#?}");
     let nodes: BTreeSet<String> = pods.iter().map(|pod| text(&pod["spec"]["nodeName"])).collect();
     ensure!(nodes.len() == 2, "both nodes are used: {nodes:?}");
 
@@ -158,7 +159,8 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
     two.run(&["scale", "deployment/web", "--replicas=8"]).await?;
     wait_for_rollout(&three).await?;
     let pods = web_pods(&one).await?;
-    ensure!(pods.len() == 8 && pods.iter().all(is_ready), "eight ready pods: {pods:#?}");
+    ensure!(pods.len() == 8, "eight ready pods: {pods:#?}");
+    ensure!(pods.iter().all(is_ready), "eight ready pods: {pods:#?}");
 
     let admin = cluster.admin(replicas[1].id)?;
     let list = admin.get(&format!("{PODS}?labelSelector=app%3Dweb")).await?.expect(200)?;
@@ -185,7 +187,8 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
     check_surge(&before, &watch.events(), 8 + 2, 8 - 1)?;
 
     let pods = web_pods(&two).await?;
-    ensure!(pods.len() == 8 && pods.iter().all(is_ready), "eight ready pods of the new version: {pods:#?}");
+    ensure!(pods.len() == 8, "eight ready pods of the new version: {pods:#?}");
+    ensure!(pods.iter().all(is_ready), "eight ready pods of the new version: {pods:#?}");
 
     let pod = names(&pods).pop_first().context("a pod")?;
     until("the new version's output", || async {
@@ -251,7 +254,8 @@ async fn quilt_runs_a_workload() -> Result<()> {
     let late = tenant.next().with(token).post(&tenant.register_path(), &registration("node-c")).await?;
     late.expect(401).context("a spent token")?;
     let list = tenant.list("nodes").await?;
-    ensure!(list.len() == 2 && list.iter().all(|node| node["state"] == "ready"), "{list:?}");
+    ensure!(list.len() == 2, "{list:?}");
+    ensure!(list.iter().all(|node| node["state"] == "ready"), "{list:?}");
 
     let spec = json!({"name": "web", "replicas": 4, "command": ["/bin/web"], "image": "web:1"});
     let workload = format!("/workloads/{}", text(&tenant.post("/workloads", &spec, 201).await?["id"]));
@@ -348,7 +352,8 @@ async fn work_continues_when_the_leader_dies() -> Result<()> {
     writers.progress(&live, 30).await?;
 
     let after = web_pods(&survivor).await?;
-    ensure!(after.len() == 7 && after.iter().all(is_ready), "seven ready pods: {after:#?}");
+    ensure!(after.len() == 7, "seven ready pods: {after:#?}");
+    ensure!(after.iter().all(is_ready), "seven ready pods: {after:#?}");
     let runs_after = list_container_runs(&after);
     for (name, run) in list_container_runs(&before) {
         ensure!(runs_after.get(&name) == Some(&run), "pod {name} did not go on as it was: {run:?}, {runs_after:?}");

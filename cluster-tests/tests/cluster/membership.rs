@@ -45,7 +45,8 @@ async fn replicas_join_at_the_same_time() -> Result<()> {
     let mut late = Standalone::join(&cluster, "late", &token)?;
     let status = late.process.wait_for_exit(LIMIT).await?.status;
     let output = late.process.output()?;
-    ensure!(!status.success() && output.contains("used up"), "{status}: {output}");
+    ensure!(!status.success(), "{status}: {output}");
+    ensure!(output.contains("used up"), "{status}: {output}");
 
     // One replica restarts without the flags that it joined with.
     let again = joined.pop().context("three joined")?.restart(&[])?;
@@ -77,7 +78,8 @@ async fn an_operator_changes_the_voters() -> Result<()> {
     let on_b = Cli::of(&cluster, b)?;
 
     let table = on_a.run("operator raft list-peers").await?;
-    ensure!(table.contains("leader") && table.contains("TRAILS LEADER BY"), "{table}");
+    ensure!(table.contains("leader"), "{table}");
+    ensure!(table.contains("TRAILS LEADER BY"), "{table}");
 
     let output = on_b.run(&format!("operator raft transfer-leadership {a}")).await?;
     ensure!(output.contains(&format!("replica {a} leads")), "{output}");
@@ -85,7 +87,8 @@ async fn an_operator_changes_the_voters() -> Result<()> {
 
     let demote = format!("operator raft demote {b}");
     let asked = on_a.fails(&demote, 2).await?;
-    ensure!(asked.contains("voters 3 -> 2") && asked.contains("--yes"), "{asked}");
+    ensure!(asked.contains("voters 3 -> 2"), "{asked}");
+    ensure!(asked.contains("--yes"), "{asked}");
     ensure!(voters(&peers(&on_a).await?).len() == 3, "nothing was agreed to");
 
     on_a.run(&format!("{demote} --yes")).await?;
@@ -103,10 +106,8 @@ async fn an_operator_changes_the_voters() -> Result<()> {
     .await?;
 
     let refusal = on_a.fails(&format!("operator raft remove {leader} --yes"), 5).await?;
-    ensure!(
-        refusal.contains("1 of 2 voters would be reachable") && refusal.contains(&format!("remove {b}")),
-        "{refusal}"
-    );
+    ensure!(refusal.contains("1 of 2 voters would be reachable"), "{refusal}");
+    ensure!(refusal.contains(&format!("remove {b}")), "{refusal}");
 
     for _ in 0..2 {
         on_a.run(&format!("operator raft remove {b} --yes")).await?;
@@ -134,8 +135,10 @@ async fn a_used_directory_cannot_join_another_control_plane() -> Result<()> {
     lone.wait_ready().await?;
     let mut refused = lone.restart(&flags)?;
     let output = refused.expect_exit(5).await?;
-    ensure!(output.contains("belongs to control plane") && output.contains("(replica 1)"), "{output}");
-    ensure!(voters(&peers(&cli).await?) == [1] && cli.run("token list").await?.contains("of 1"), "it was let in");
+    ensure!(output.contains("belongs to control plane"), "{output}");
+    ensure!(output.contains("(replica 1)"), "{output}");
+    ensure!(voters(&peers(&cli).await?) == [1], "it was let in");
+    ensure!(cli.run("token list").await?.contains("of 1"), "it was let in");
     refused.restart(&[])?.wait_ready().await?;
 
     let joined = Standalone::join(&cluster, "joined", &token)?;
@@ -215,7 +218,8 @@ async fn a_wrong_peer_address_is_reported() -> Result<()> {
     until("the next one votes, and the status names the other", || async {
         let status = peers(&cli).await?;
         let alarm = format!("replica 2 has not answered at {wrong}");
-        ensure!(voters(&status) == [1, 3] && status["alarms"].to_string().contains(&alarm), "{status}");
+        ensure!(voters(&status) == [1, 3], "{status}");
+        ensure!(status["alarms"].to_string().contains(&alarm), "{status}");
         Ok(())
     })
     .await?;

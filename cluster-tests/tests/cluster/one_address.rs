@@ -261,7 +261,9 @@ async fn a_kubeconfig_starts_its_proxy() -> Result<()> {
     let whoami = ["config", "tenant", "certificate", "login", "direct"]
         .map(|file| format!("kubectl --kubeconfig {file} auth whoami"));
     let printed = futures::future::try_join_all(whoami.iter().map(|line| user.run(line))).await?;
-    ensure!(printed[2].contains("jane: #1") && printed[0] == printed[3] && printed[0] != printed[1], "{printed:?}");
+    ensure!(printed[2].contains("jane: #1"), "{printed:?}");
+    ensure!(printed[0] == printed[3], "{printed:?}");
+    ensure!(printed[0] != printed[1], "{printed:?}");
     user.run("kubectl --server $QUILTD_ADDRESS get namespaces").await?;
 
     let mut watch = user.start("kubectl get configmaps --watch -o name")?;

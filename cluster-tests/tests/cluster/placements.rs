@@ -64,15 +64,14 @@ async fn placements_wait_for_a_node() -> Result<()> {
     let second = tenant.register("second").await?;
     second.beat().await?;
     wait_until_moved(&tenant, &before, &second).await.context("the second node is ready")?;
-    ensure!(
-        first.assigned().await?.is_empty() && first.report(&ids(&before)[0]).await? == 404,
-        "the first node keeps some"
-    );
+    ensure!(first.assigned().await?.is_empty(), "the first node keeps some");
+    ensure!(first.report(&ids(&before)[0]).await? == 404, "the first node keeps some");
     ensure!(first.state().await? == "draining", "a heartbeat ended the drain");
 
     tenant.delete(&format!("/nodes/{}", second.id)).await?;
     let waiting = tenant.list("placements").await?;
-    ensure!(are_pending(&waiting) && ids(&waiting) == ids(&before), "{waiting:?}");
+    ensure!(are_pending(&waiting), "{waiting:?}");
+    ensure!(ids(&waiting) == ids(&before), "{waiting:?}");
     tenant.post(&format!("/nodes/{}/uncordon", first.id), &json!({}), 200).await?;
     wait_until_moved(&tenant, &before, &first).await.context("the first node is ready again")?;
 
@@ -87,7 +86,8 @@ async fn placements_wait_for_a_node() -> Result<()> {
         // A poll of the node's placements confirms that it has stopped the Pods that the list lacks.
         first.assigned().await?;
         let names = names().await?;
-        ensure!(names.len() == 2 && !names.contains(&deleted), "{names:?}");
+        ensure!(names.len() == 2, "{names:?}");
+        ensure!(!names.contains(&deleted), "{names:?}");
         Ok(())
     })
     .await?;
@@ -123,7 +123,8 @@ async fn a_silent_node_loses_its_placements() -> Result<()> {
 
     silent.beat().await?;
     ensure!(silent.state().await? == "ready", "one heartbeat is enough");
-    ensure!(silent.assigned().await?.is_empty() && silent.report(&ids(&before)[0]).await? == 404, "it keeps some");
+    ensure!(silent.assigned().await?.is_empty(), "it keeps some");
+    ensure!(silent.report(&ids(&before)[0]).await? == 404, "it keeps some");
     ensure!(live.assigned().await?.len() == 2, "they are not in the list of the other node");
 
     let manifest = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "shop"}, "spec": {
@@ -141,7 +142,8 @@ async fn a_silent_node_loses_its_placements() -> Result<()> {
         let placements = tenant.list("placements").await?;
         let own: Vec<Value> = placements.into_iter().filter(|one| one["workload_id"] == shop["id"]).collect();
         let assigned = [live.assigned().await?, silent.assigned().await?].concat();
-        ensure!(own.len() == 2 && ids(&own).iter().all(|id| assigned.contains(id)), "{own:?}, {assigned:?}");
+        ensure!(own.len() == 2, "{own:?}, {assigned:?}");
+        ensure!(ids(&own).iter().all(|id| assigned.contains(id)), "{own:?}, {assigned:?}");
         Ok(())
     })
     .await?;

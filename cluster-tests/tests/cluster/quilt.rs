@@ -187,7 +187,8 @@ async fn nodes_work_from_their_first_heartbeat() -> Result<()> {
     until("every node has work", || async {
         let placements = tenant.list("placements").await?;
         let used: BTreeSet<String> = placements.iter().map(|placement| text(&placement["node_id"])).collect();
-        ensure!(used.len() == NODES && !used.contains(""), "{used:?}");
+        ensure!(used.len() == NODES, "{used:?}");
+        ensure!(!used.contains(""), "{used:?}");
         Ok(())
     })
     .await?;
@@ -319,7 +320,8 @@ async fn a_manifest_is_applied_as_a_whole() -> Result<()> {
         .await?;
 
         let now = (here.get(&objects).await?.expect(200)?, here.get(&definition).await?.expect(200)?);
-        ensure!(now.0["items"] == stored.0["items"] && now.1 == stored.1, "a controller changed {}", now.1);
+        ensure!(now.0["items"] == stored.0["items"], "a controller changed {}", now.1);
+        ensure!(now.1 == stored.1, "a controller changed {}", now.1);
 
         let again = there.post("/api/k8s/apply", &body).await?.expect(202)?;
         ensure!(again["summary"]["unchanged"] == 50, "{again}");

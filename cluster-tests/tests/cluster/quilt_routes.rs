@@ -98,7 +98,8 @@ impl RouteWalker {
 
         let diff = self.next().post("/api/k8s/diff", &body).await?.expect(200)?;
         let applied = self.next().post("/api/k8s/apply", &body).await?.expect(202)?;
-        ensure!(applied["summary"]["created"] == 1 && applied["diff"] == diff["diff"], "{applied} after {diff}");
+        ensure!(applied["summary"]["created"] == 1, "{applied} after {diff}");
+        ensure!(applied["diff"] == diff["diff"], "{applied} after {diff}");
         let report = format!("/api/k8s/applies/{}{query}", text(&applied["operation_id"]));
         ensure!(self.next().get(&report).await?.expect(200)? == applied, "another replica has another report");
 

@@ -104,7 +104,8 @@ async fn a_backup_becomes_the_control_plane() -> Result<()> {
     }
 
     let list = cluster.admin(follower)?.get(CONFIG_MAPS).await?.expect(200)?;
-    ensure!(revision_of(&list)? > newest && newest > head["revision"].as_u64().context("a number")?);
+    ensure!(revision_of(&list)? > newest);
+    ensure!(newest > head["revision"].as_u64().context("a number")?);
 
     let gone = cluster
         .admin(follower)?
@@ -193,9 +194,9 @@ async fn a_lone_replica_shows_its_own_view() -> Result<()> {
 
     let (shown, _) = cli.exits("status -o json", 4).await?;
     let status: Value = serde_json::from_str(&shown)?;
-    ensure!(
-        status["id"] == alone && status["leader"].is_null() && status["members"].as_array().map(Vec::len) == Some(3)
-    );
+    ensure!(status["id"] == alone);
+    ensure!(status["leader"].is_null());
+    ensure!(status["members"].as_array().map(Vec::len) == Some(3));
     client.get("/api/admin/metrics").await?.expect(200)?;
 
     let unknown = cluster.directory().join("unknown.key");

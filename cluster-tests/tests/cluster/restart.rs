@@ -73,7 +73,8 @@ async fn a_roll_stops_at_a_broken_program_and_outlives_leader_and_command() -> R
     let cli = Cli::of(&cluster, 1)?.with_all_replicas(&cluster);
 
     let plan = cli.run("operator restart --dry-run").await?;
-    ensure!(plan.starts_with("1. take a backup") && plan.lines().nth(3).is_some_and(|last| last.contains("(leader")));
+    ensure!(plan.starts_with("1. take a backup"));
+    ensure!(plan.lines().nth(3).is_some_and(|last| last.contains("(leader")));
     expect_error(&cli, "operator restart", 5, &["add --yes"]).await?;
     expect_error(&cli, "operator restart --cancel", 3, &["no unfinished restart"]).await?;
 
@@ -104,7 +105,8 @@ async fn a_roll_stops_at_a_broken_program_and_outlives_leader_and_command() -> R
     until("the roll is complete", || expect_error(&cli, "operator restart --resume --dry-run", 3, &[])).await?;
     ensure!(count_starts(&cluster)? == [2, 2, 2]);
     ensure!(cluster.pids().into_iter().all(process::is_alive), "a replica has another PID");
-    ensure!(find_backups(&cluster, "restart").len() == 1 && find_backups(&cluster, "before-level-4").is_empty());
+    ensure!(find_backups(&cluster, "restart").len() == 1);
+    ensure!(find_backups(&cluster, "before-level-4").is_empty());
 
     cluster.passed();
     Ok(())
@@ -144,10 +146,13 @@ async fn an_agent_restarts_while_its_pod_runs() -> Result<()> {
 
     installed.replace(binary::quiltd()?)?;
     let printed = cli.run("operator restart --resume --yes").await?;
-    ensure!(printed.starts_with("1. restart 1 agent") && printed.ends_with("1 replica and 1 agent"), "{printed}");
-    ensure!(agent.is_alive() && agent.output()?.matches("joined the cluster").count() == 2);
+    ensure!(printed.starts_with("1. restart 1 agent"), "{printed}");
+    ensure!(printed.ends_with("1 replica and 1 agent"), "{printed}");
+    ensure!(agent.is_alive());
+    ensure!(agent.output()?.matches("joined the cluster").count() == 2);
     ensure!(count_starts(&cluster)? == [2]);
-    ensure!(process::is_alive(keeper) && read_keeper().await? == keeper, "the container was restarted");
+    ensure!(process::is_alive(keeper), "the container was restarted");
+    ensure!(read_keeper().await? == keeper, "the container was restarted");
 
     admin.delete(&format!("{PODS}/web")).await?.expect(200)?;
     until("the keeper has ended, and is no zombie", || async {
@@ -174,7 +179,8 @@ async fn a_hold_outlasts_restarts_until_it_is_finalized() -> Result<()> {
     wait_for_line(&cli, "feature level: 1, held until quiltd operator finalize").await?;
     ensure!(cli.run("operator finalize --dry-run").await?.ends_with("from 1 to 4"));
     expect_error(&cli, "operator finalize", 5, &["add --yes"]).await?;
-    ensure!(find_backups(&cluster, "restart").is_empty() && find_backups(&cluster, "before-level-4").is_empty());
+    ensure!(find_backups(&cluster, "restart").is_empty());
+    ensure!(find_backups(&cluster, "before-level-4").is_empty());
 
     ensure!(cli.run("operator finalize --yes").await? == "feature level: 4");
     wait_for_level(&cluster).await?;

@@ -88,7 +88,8 @@ async fn a_backup_and_the_root_key_are_enough() -> Result<()> {
     let restore = "operator snapshot restore cp.quilt --root-key root.key --name own.example --data-dir";
     expect_output(&dir, &format!("{restore} second"), 5, "directory 'second' is not empty").await?;
     let planned = quiltd(&dir, &format!("{restore} new --dry-run"), 0).await?;
-    ensure!(planned.starts_with("would restore 'new' as replica 3") && !planned.contains("restored"), "{planned}");
+    ensure!(planned.starts_with("would restore 'new' as replica 3"), "{planned}");
+    ensure!(!planned.contains("restored"), "{planned}");
     ensure!(!dir.join("new").exists(), "a dry run has written something");
 
     expect_output(&dir, &format!("{restore} new"), 0, "restored 'new'").await?;
@@ -143,7 +144,8 @@ async fn another_root_key_is_refused() -> Result<()> {
     let earlier = fs::read(dir.join("cp.quilt"))?;
     create_secret(&cluster.admin(1)?, "before").await?;
     let (_, note) = cli.exits(&save, 0).await?;
-    ensure!(note.contains("cp.quilt.previous") && fs::read(dir.join("cp.quilt.previous"))? == earlier, "{note}");
+    ensure!(note.contains("cp.quilt.previous"), "{note}");
+    ensure!(fs::read(dir.join("cp.quilt.previous"))? == earlier, "{note}");
 
     let fingerprint = quiltd(&dir, "operator snapshot inspect cp.quilt -o jsonpath={.root_key}", 0).await?;
     ensure!(fs::read_to_string(data.join("identity"))?.contains(&format!("root_key = {}\n", fingerprint.trim())));
@@ -170,7 +172,8 @@ async fn another_root_key_is_refused() -> Result<()> {
 
     let mut refused = Standalone::start_at(data.clone(), &listen, &peer, &[])?;
     ensure!(refused.expect_exit(5).await?.contains("is not the root key"));
-    ensure!(contents(&data)? == before && !dir.join("new").exists(), "something was written");
+    ensure!(contents(&data)? == before, "something was written");
+    ensure!(!dir.join("new").exists(), "something was written");
 
     fs::write(data.join("root.key"), right)?;
     expect_output(&dir, &format!("{in_place} --yes"), 0, "added 127.0.0.8, own.example to the certificate").await?;

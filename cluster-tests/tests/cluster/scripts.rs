@@ -94,7 +94,8 @@ fn an_ordinary_user_gets_one_command() -> Result<()> {
             );
             let output = machine.run(script, arguments)?;
 
-            ensure!(output.status.code() == Some(2) && stderr(&output) == expected, "{script}: {output:?}");
+            ensure!(output.status.code() == Some(2), "{script}: {output:?}");
+            ensure!(stderr(&output) == expected, "{script}: {output:?}");
             ensure!(machine.installed().is_empty(), "{script} did: {}", machine.installed());
         }
     }
@@ -113,7 +114,8 @@ fn help_needs_no_build() -> Result<()> {
     let machine = Machine::bare()?.with("id", "echo 0")?;
     for (script, flag) in [("dev", "--help"), ("dev", "-h"), ("test", "--help"), ("chaos", "--help"), ("fuzz", "-h")] {
         let output = machine.run(script, &["--yes", flag])?;
-        ensure!(output.status.success() && output.stderr.is_empty(), "{script}: {output:?}");
+        ensure!(output.status.success(), "{script}: {output:?}");
+        ensure!(output.stderr.is_empty(), "{script}: {output:?}");
         ensure!(String::from_utf8(output.stdout)?.contains(&format!("./scripts/{script} [--yes]")), "{script}");
     }
 
@@ -141,7 +143,8 @@ fn root_is_asked() -> Result<()> {
     let machine = Machine::bare()?.with("id", "echo 0")?;
     let output = machine.run("dev", &[])?;
 
-    ensure!(output.status.code() == Some(2) && stderr(&output).contains("Nothing was changed"), "{output:?}");
+    ensure!(output.status.code() == Some(2), "{output:?}");
+    ensure!(stderr(&output).contains("Nothing was changed"), "{output:?}");
     ensure!(stderr(&output).contains(&format!("apt-get install --yes --no-install-recommends {PACKAGES}\n")));
     ensure!(machine.installed().is_empty(), "it did: {}", machine.installed());
     Ok(())
@@ -158,7 +161,8 @@ fn announced_packages_are_installed() -> Result<()> {
         let done = format!("update -qq\ninstall --yes --no-install-recommends {PACKAGES}\n");
         ensure!(machine.installed() == done, "{}", machine.installed());
         let end = "There is no Rust here, and none is fetched for Plan9 pdp11. Install it, then run this again.\n";
-        ensure!(output.status.code() == Some(2) && stderr(&output).ends_with(end), "{output:?}");
+        ensure!(output.status.code() == Some(2), "{output:?}");
+        ensure!(stderr(&output).ends_with(end), "{output:?}");
     }
     Ok(())
 }
@@ -179,7 +183,8 @@ fn containers_are_installed_for_their_runtimes() -> Result<()> {
         let output = machine.run("dev", &arguments.split(' ').collect::<Vec<_>>())?;
 
         let install = "install --yes --no-install-recommends containerd nftables iproute2 ";
-        ensure!(output.status.success() && stderr(&output).contains(install) == is_offered, "{arguments}: {output:?}");
+        ensure!(output.status.success(), "{arguments}: {output:?}");
+        ensure!(stderr(&output).contains(install) == is_offered, "{arguments}: {output:?}");
         ensure!(machine.installed().contains(install) == is_installed, "{arguments}: {}", machine.installed());
     }
     Ok(())
@@ -192,7 +197,8 @@ fn other_systems_get_a_list_of_packages() -> Result<()> {
     std::fs::remove_file(machine.path("bin/apt-get"))?;
 
     let output = machine.run("test", &["--yes"])?;
-    ensure!(output.status.code() == Some(2) && stderr(&output).contains("Install their like"), "{output:?}");
+    ensure!(output.status.code() == Some(2), "{output:?}");
+    ensure!(stderr(&output).contains("Install their like"), "{output:?}");
     Ok(())
 }
 

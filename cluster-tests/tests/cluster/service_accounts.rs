@@ -61,8 +61,10 @@ async fn a_program_in_a_pod_uses_the_api() -> Result<()> {
     until("kubectl top shows the node and the Pod", || async {
         let pods = kubectl.run(&["top", "pod", "counter", "--containers", "--no-headers"]).await?;
         let nodes = kubectl.run(&["top", "nodes", "--no-headers"]).await?;
-        ensure!(pods.contains("main") && pods.contains("Mi"), "{pods}");
-        ensure!(nodes.lines().count() == 1 && nodes.contains('%'), "{nodes}");
+        ensure!(pods.contains("main"), "{pods}");
+        ensure!(pods.contains("Mi"), "{pods}");
+        ensure!(nodes.lines().count() == 1, "{nodes}");
+        ensure!(nodes.contains('%'), "{nodes}");
         Ok(())
     })
     .await?;

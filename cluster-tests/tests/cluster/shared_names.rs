@@ -77,7 +77,8 @@ async fn a_name_is_set_and_removed() -> Result<()> {
     }
 
     let left = anonymous.get("/api/admin/endpoint").await?.expect(200)?;
-    ensure!(left["url"].is_null() && left["names"] == json!(["*.apps.example"]), "{left}");
+    ensure!(left["url"].is_null(), "{left}");
+    ensure!(left["names"] == json!(["*.apps.example"]), "{left}");
 
     cluster.passed();
     Ok(())
@@ -102,7 +103,8 @@ async fn the_names_of_init_are_shared() -> Result<()> {
     let admin = Client::new(&format!("https://{listen}"), &std::fs::read_to_string(&ca)?, key)?;
     until("a name is added", || async {
         let shared = admin.post("/api/admin/endpoint/names", &json!({"name": "b.example"})).await?.expect(200)?;
-        ensure!(shared["names"] == json!(["api.example", "b.example"]) && shared["url"].is_null(), "{shared}");
+        ensure!(shared["names"] == json!(["api.example", "b.example"]), "{shared}");
+        ensure!(shared["url"].is_null(), "{shared}");
         Ok(())
     })
     .await?;

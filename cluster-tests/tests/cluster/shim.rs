@@ -88,7 +88,8 @@ fn a_torn_write_keeps_what_was_synced() -> Result<()> {
 
     bench.shim.power_cut(Tail::Torn, &mut Rng::new(3))?;
     let left = fs::read(bench.file("log"))?;
-    ensure!((1_000..10_000).contains(&left.len()) && left[..1_000] == whole[..1_000], "{} bytes are left", left.len());
+    ensure!((1_000..10_000).contains(&left.len()), "{} bytes are left", left.len());
+    ensure!(left[..1_000] == whole[..1_000], "{} bytes are left", left.len());
     Ok(())
 }
 
@@ -100,7 +101,8 @@ fn a_failed_sync_loses_data() -> Result<()> {
 
     ensure!(bench.append("log", 10, Sync::Yes)?.status.success());
     let failed = bench.append("log", 10, Sync::Yes)?;
-    ensure!(!failed.status.success() && String::from_utf8_lossy(&failed.stderr).contains("Input/output error"));
+    ensure!(!failed.status.success());
+    ensure!(String::from_utf8_lossy(&failed.stderr).contains("Input/output error"));
     ensure!(bench.append("log", 10, Sync::Yes)?.status.success());
     ensure!(bench.length("log") == 30);
 
@@ -117,7 +119,8 @@ fn a_full_disk_refuses() -> Result<()> {
     ensure!(bench.append("log", 90, Sync::No)?.status.success());
 
     let refused = bench.append("log", 90, Sync::No)?;
-    ensure!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("No space left"));
+    ensure!(!refused.status.success());
+    ensure!(String::from_utf8_lossy(&refused.stderr).contains("No space left"));
     ensure!(bench.length("log") == 100);
     ensure!(bench.run("dd", &["if=/dev/zero", "of=elsewhere", "bs=1000", "count=1"])?.status.success());
 

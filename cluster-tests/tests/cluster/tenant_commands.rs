@@ -25,14 +25,17 @@ async fn a_workload_is_run_from_the_command_line() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 2 }).await?;
     let cli = tenant(&cluster, 1)?;
     let nodes = cli.run("node list").await?;
-    ensure!(nodes.lines().count() == 3 && nodes.contains("node-1") && nodes.contains("ready"), "{nodes}");
+    ensure!(nodes.lines().count() == 3, "{nodes}");
+    ensure!(nodes.contains("node-1"), "{nodes}");
+    ensure!(nodes.contains("ready"), "{nodes}");
 
     let created = cli.run("workload create web --replicas 2 --env MODE=test --env OLD=1 --wait -- sleep 3600").await?;
     ensure!(created.lines().nth(1).is_some_and(|row| row.starts_with("web") && row.contains("2/2")), "{created}");
 
     cli.run("workload update web --replicas 3 --env MODE=live --env OLD- --wait").await?;
     let spec: Value = serde_json::from_str(&cli.run("workload get web -o jsonpath={.spec}").await?)?;
-    ensure!(spec["replicas"] == 3 && spec["environment"] == serde_json::json!({"MODE": "live"}), "{spec}");
+    ensure!(spec["replicas"] == 3, "{spec}");
+    ensure!(spec["environment"] == serde_json::json!({"MODE": "live"}), "{spec}");
     ensure!(spec["command"] == serde_json::json!(["sleep", "3600"]), "{spec}");
 
     cli.run("node cordon node-2").await?;
@@ -80,7 +83,8 @@ async fn a_dry_run_counts_and_deletes_nothing() -> Result<()> {
     ] {
         until("the plan has the counts", || async {
             let plan = cli.run(&format!("{line} --dry-run --yes")).await?;
-            ensure!(plan.starts_with("would delete") && plan.contains(counts), "{plan}");
+            ensure!(plan.starts_with("would delete"), "{plan}");
+            ensure!(plan.contains(counts), "{plan}");
             Ok(())
         })
         .await?;
@@ -128,7 +132,8 @@ async fn failures_say_what_to_do() -> Result<()> {
     cli.run("workload create twin -- sleep 3600").await?;
     let second = cli.run("workload create twin -o jsonpath={.id} -- sleep 3600").await?;
     let (_, error) = cli.exits("workload delete twin --yes", 2).await?;
-    ensure!(error.contains("2 workloads are named 'twin'") && error.contains(&second), "{error}");
+    ensure!(error.contains("2 workloads are named 'twin'"), "{error}");
+    ensure!(error.contains(&second), "{error}");
     cli.run(&format!("workload delete {second} --yes")).await?;
     cli.run("workload delete twin --yes").await?;
 
@@ -225,7 +230,8 @@ async fn manifests_are_applied_from_files() -> Result<()> {
 
     cli.run(&format!("{apply} --dry-run")).await?;
     ensure!(cli.run(&apply).await? == "configmap/one created\nconfigmap/two created");
-    ensure!(cli.run(&diff).await?.is_empty() && cli.run(&apply).await?.ends_with("configmap/two unchanged"));
+    ensure!(cli.run(&diff).await?.is_empty());
+    ensure!(cli.run(&apply).await?.ends_with("configmap/two unchanged"));
 
     write("a.yaml", "one", "2")?;
     write("b.yaml", "Two", "1")?;
@@ -239,10 +245,8 @@ async fn manifests_are_applied_from_files() -> Result<()> {
 
     std::fs::remove_file(files.join("b.yaml"))?;
     let (differences, _) = cli.exits(&format!("{diff} --prune"), 1).await?;
-    ensure!(
-        differences.contains("data.a: \"1\" -> \"2\"") && differences.contains("delete configmap/two"),
-        "{differences}"
-    );
+    ensure!(differences.contains("data.a: \"1\" -> \"2\""), "{differences}");
+    ensure!(differences.contains("delete configmap/two"), "{differences}");
     cli.run(&format!("{apply} --prune")).await?;
 
     let copy = cluster.directory().join("copy.yaml");

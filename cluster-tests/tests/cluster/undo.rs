@@ -30,7 +30,8 @@ async fn start(replicas: u16) -> Result<Cluster> {
 async fn expect(cli: &Cli, line: &str, code: i32, part: &str) -> Result<()> {
     let (out, err) = cli.exits(line, code).await?;
     let all = out + &err;
-    ensure!(all.contains(part) && !all.contains(SECRET), "{line} shows a Secret, or does not say {part:?}:\n{all}");
+    ensure!(all.contains(part), "{line} shows a Secret, or does not say {part:?}:\n{all}");
+    ensure!(!all.contains(SECRET), "{line} shows a Secret, or does not say {part:?}:\n{all}");
     Ok(())
 }
 

@@ -115,7 +115,8 @@ impl MixedCluster {
             admin.patch("/api/admin/budgets", &json!({"enforced": true})).await?.expect(503)?;
             admin.post("/quilt/restore", &json!({"at": "1s"})).await?.expect(409)?;
             let session = admin.post("/api/console/session", &json!({})).await?.expect(200)?;
-            ensure!(session["user"] == "quilt:admin" && session["token"].is_null(), "{session}");
+            ensure!(session["user"] == "quilt:admin", "{session}");
+            ensure!(session["token"].is_null(), "{session}");
         }
         Ok(())
     }
@@ -152,10 +153,9 @@ async fn check_earlier_history(admin: &Client, level: u64) -> Result<()> {
     let deleted = &history["changes"][0];
     let created = &history["changes"][1];
     let author = json!((level >= 2).then_some("quilt:admin"));
-    ensure!(
-        deleted["user"] == "quilt:admin" && created["action"] == "create" && created["user"] == author,
-        "{history}"
-    );
+    ensure!(deleted["user"] == "quilt:admin", "{history}");
+    ensure!(created["action"] == "create", "{history}");
+    ensure!(created["user"] == author, "{history}");
 
     let restore = json!({"resource": "configmaps", "name": name, "at": created["revision"].to_string()});
     admin.post("/quilt/restore", &restore).await?.expect(200)?;
@@ -274,7 +274,8 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     let refused = mixed.cluster.process_mut(1)?.wait_for_exit(LIMIT).await?;
     let output = refused.last_words;
     let remedy = if level == 0 { "newer quiltd" } else { concat!("start quiltd ", env!("CARGO_PKG_VERSION")) };
-    ensure!(!refused.status.success() && output.contains(remedy), "{}: {output}", refused.status);
+    ensure!(!refused.status.success(), "{}: {output}", refused.status);
+    ensure!(output.contains(remedy), "{}: {output}", refused.status);
     mixed.cluster.passed();
     Ok(())
 }
@@ -410,7 +411,8 @@ async fn an_upgrade_by_the_manual_fails_no_request() -> Result<()> {
 
     let written: usize = counts.context("a request has failed")?.iter().sum();
     let stored = items(&clients[0].get(&format!("{CONFIG_MAPS}?labelSelector=load")).await?.expect(200)?).count();
-    ensure!(stored == written && written > 100, "{written} objects were written, and {stored} are stored");
+    ensure!(stored == written, "{written} objects were written, and {stored} are stored");
+    ensure!(written > 100, "{written} objects were written, and {stored} are stored");
 
     let now = clients[0].get(&format!("{PODS}/before")).await?.expect(200)?;
     ensure!(now["status"]["containerStatuses"] == pod["status"]["containerStatuses"], "{pod} became {now}");

@@ -52,7 +52,8 @@ async fn a_stateful_set_keeps_its_data() -> Result<()> {
     wait_for_runs(&kubectl, "1").await?;
 
     let claim = kubectl.json(&["get", "persistentvolumeclaim", "data-db-0"]).await?;
-    ensure!(claim["status"]["phase"] == "Bound" && claim["spec"]["storageClassName"] == "local-path", "{claim}");
+    ensure!(claim["status"]["phase"] == "Bound", "{claim}");
+    ensure!(claim["spec"]["storageClassName"] == "local-path", "{claim}");
 
     let node = text(&kubectl.json(&["get", "pod", "db-0"]).await?["spec"]["nodeName"]);
     let volumes = cluster.directory().join("dev/agents").join(&node).join("volumes");
@@ -78,7 +79,8 @@ async fn a_stateful_set_keeps_its_data() -> Result<()> {
     kubectl.run(&["delete", &volume, "--wait=false"]).await?;
     until("the end of the volume and its data", || async {
         let left = kubectl.json(&["get", "persistentvolumes"]).await?;
-        ensure!(items(&left).next().is_none() && !data.exists(), "{left}");
+        ensure!(items(&left).next().is_none(), "{left}");
+        ensure!(!data.exists(), "{left}");
         Ok(())
     })
     .await?;

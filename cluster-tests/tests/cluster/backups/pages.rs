@@ -180,6 +180,8 @@ async fn replace_all_hosts(hosts: &Hosts) -> Result<()> {
     hosts.run(RUN_MORE).await?;
 
     let found = hosts.run(DESCRIBE_WORK).await?;
-    ensure!(found == work && work.contains("containerd://") && work.ends_with("dg=="), "{work}\nbecame\n{found}");
+    ensure!(found == work, "{work}\nbecame\n{found}");
+    ensure!(work.contains("containerd://"), "{work}\nbecame\n{found}");
+    ensure!(work.ends_with("dg=="), "{work}\nbecame\n{found}");
     Ok(())
 }

@@ -53,10 +53,9 @@ pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
     hosts.run(&format!("echo '{}' > pods.json; {create}; {ready}; kubectl delete pods --all", manifest())).await?;
     let before = until("the end of the first Pods", || async {
         let inventory = hosts.run_on(1, INVENTORY).await?;
-        ensure!(
-            !inventory.contains("shim") && !inventory.contains("dport 800") && !inventory.contains(". 800"),
-            "{inventory}"
-        );
+        ensure!(!inventory.contains("shim"), "{inventory}");
+        ensure!(!inventory.contains("dport 800"), "{inventory}");
+        ensure!(!inventory.contains(". 800"), "{inventory}");
         Ok(inventory)
     });
     let before = before.await?;

@@ -111,7 +111,8 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     let info = &node["status"]["nodeInfo"];
     let kernel = hosts.run("uname -r").await?;
     let runtime = info["containerRuntimeVersion"].as_str().unwrap_or_default();
-    ensure!(info["kernelVersion"] == kernel.trim() && runtime.starts_with("containerd://"), "{info}");
+    ensure!(info["kernelVersion"] == kernel.trim(), "{info}");
+    ensure!(runtime.starts_with("containerd://"), "{info}");
     ensure!(node["metadata"]["annotations"]["quilt.sh/pod-network"] == "true", "{node}");
     hosts.run("kubectl wait node/host-1 --for=condition=DiskPressure=false").await.map(drop)
 }

@@ -108,7 +108,8 @@ async fn dev_passes_a_firewall_and_cleans_up_after_its_death() -> Result<()> {
     let printed = hosts.run_on(1, &format!("{START}\n{without}")).await?;
     let line = printed.lines().next().context("dev prints something")?;
     let cure = "apt-get install --no-install-recommends containerd nftables";
-    ensure!(line.starts_with("Pods are processes") && line.ends_with(cure), "{printed}");
+    ensure!(line.starts_with("Pods are processes"), "{printed}");
+    ensure!(line.ends_with(cure), "{printed}");
     Ok(())
 }
 

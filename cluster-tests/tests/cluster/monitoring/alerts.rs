@@ -51,7 +51,8 @@ impl Alerts {
             let rules = self.prometheus.rules().await?;
             for name in names {
                 let rule = rules.iter().find(|rule| rule["name"] == *name).context("there is no such rule")?;
-                ensure!(rule["state"] == state && !rule["alerts"].to_string().contains("error expanding"), "{rule}");
+                ensure!(rule["state"] == state, "{rule}");
+                ensure!(!rule["alerts"].to_string().contains("error expanding"), "{rule}");
             }
             Ok(())
         })
@@ -225,7 +226,8 @@ async fn check_status_at_risk(cluster: &Cluster) -> Result<()> {
             let status = cli.run("status --wait").await?;
             let is_named =
                 status.contains("alarm: claim default/data of cluster default (default) has no good backup yet");
-            ensure!(status.starts_with("at risk: ") && is_named, "{status}");
+            ensure!(status.starts_with("at risk: "), "{status}");
+            ensure!(is_named, "{status}");
             Ok(())
         })
         .await?;
@@ -258,7 +260,9 @@ async fn check_slow_request(cluster: &Cluster) -> Result<()> {
 
         let line: Value =
             serde_json::from_str(log.lines().find(|line| line.contains(id)).context("no line has its id")?)?;
-        ensure!(line["message"] == "slow request" && line["path"] == CONFIG_MAPS && line["code"] == 201, "{line}");
+        ensure!(line["message"] == "slow request", "{line}");
+        ensure!(line["path"] == CONFIG_MAPS, "{line}");
+        ensure!(line["code"] == 201, "{line}");
         ensure!(line["sync_ms"].as_u64().map(Duration::from_millis) >= Some(SLOW_SYNC), "{line}");
         ensure!(line["total_ms"].as_u64() >= line["sync_ms"].as_u64(), "{line}");
         Ok(())

@@ -73,9 +73,11 @@ async fn check_values(cluster: &Cluster) -> Result<()> {
     let summary = admin.wait_until("the Pod has used CPU", &format!("{NODE}/proxy/stats/summary"), has_worked).await?;
     let of_node = &summary["node"];
     let of_pod = &summary["pods"][0];
-    ensure!(of_node["nodeName"] == "a" && of_pod["podRef"]["uid"] == pod["metadata"]["uid"], "{summary}");
+    ensure!(of_node["nodeName"] == "a", "{summary}");
+    ensure!(of_pod["podRef"]["uid"] == pod["metadata"]["uid"], "{summary}");
     let memory = |stats: &Value| stats["memory"]["workingSetBytes"].as_u64();
-    ensure!(memory(of_node) > memory(of_pod) && memory(of_pod) > Some(0), "{summary}");
+    ensure!(memory(of_node) > memory(of_pod), "{summary}");
+    ensure!(memory(of_pod) > Some(0), "{summary}");
 
     let reference = read_page(REFERENCE)?;
     for (path, line) in [

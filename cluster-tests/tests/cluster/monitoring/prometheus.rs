@@ -84,10 +84,8 @@ impl Prometheus {
     pub(super) async fn rules(&self) -> Result<Vec<Value>> {
         let answer = self.client.get("/api/v1/rules").await?.expect(200)?;
         let rules: Vec<Value> = elements(&answer["data"]["groups"][0]["rules"]).cloned().collect();
-        ensure!(
-            !rules.is_empty() && rules.iter().all(|rule| rule["health"] == "ok"),
-            "not all are evaluated: {answer}"
-        );
+        ensure!(!rules.is_empty(), "not all are evaluated: {answer}");
+        ensure!(rules.iter().all(|rule| rule["health"] == "ok"), "not all are evaluated: {answer}");
         Ok(rules)
     }
 }

@@ -34,8 +34,9 @@ fn the_readme_works_on_arm64() -> Result<()> {
 
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).replace('\r', "");
     let shown: String = blocks.iter().filter_map(|block| block.output.as_deref()).collect();
+    ensure!(output.status.success(), "{}, and printed:\n{printed}── The README shows:\n{shown}", output.status);
     ensure!(
-        output.status.success() && pages::matches_output(&format!("…\n{shown}…"), &printed),
+        pages::matches_output(&format!("…\n{shown}…"), &printed),
         "{}, and printed:\n{printed}── The README shows:\n{shown}",
         output.status
     );

@@ -73,7 +73,8 @@ async fn a_cluster_comes_back_from_any_backup() -> Result<()> {
     *bytes.last_mut().context("a byte")? ^= 1;
     fs::write(&local, bytes)?;
     let refusal = cluster.admin(3)?.get(&format!("/api/admin/backups/clusters?name={local}")).await?.expect(400)?;
-    ensure!(refusal.to_string().contains("has checksum") && !Path::new(dir).join("unpacked").exists(), "{refusal}");
+    ensure!(refusal.to_string().contains("has checksum"), "{refusal}");
+    ensure!(!Path::new(dir).join("unpacked").exists(), "{refusal}");
 
     cluster.passed();
     Ok(())

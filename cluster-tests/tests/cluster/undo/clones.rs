@@ -34,7 +34,9 @@ async fn a_clone_is_complete_or_absent() -> Result<()> {
 
     let cloned: Value = serde_json::from_str(&cli.run("restore --into copy --ttl 2h --yes -o json").await?)?;
     let copy = &cloned["cluster"];
-    ensure!(copy["pod_cidr"] == "10.77.0.0/16" && copy["node_cidr_prefix"] == 25 && copy["expires_at"].is_u64());
+    ensure!(copy["pod_cidr"] == "10.77.0.0/16");
+    ensure!(copy["node_cidr_prefix"] == 25);
+    ensure!(copy["expires_at"].is_u64());
     admin.delete(&format!("{}/secrets/web", shop(&id))).await?.expect(200)?;
     ensure!(read_shop(&admin, &text(&copy["id"])).await? == before);
 
@@ -89,7 +91,8 @@ async fn exports_are_read_as_people_save_them() -> Result<()> {
     }
 
     let piped = cli.shell("quiltd cluster export prod | quiltd restore --from - --prune --yes").await?;
-    ensure!(piped.status.success() && piped.stdout.ends_with(b"nothing was changed\n"), "{piped:?}");
+    ensure!(piped.status.success(), "{piped:?}");
+    ensure!(piped.stdout.ends_with(b"nothing was changed\n"), "{piped:?}");
     admin.get(&format!("{outside}/outside")).await?.expect(200)?;
     ensure!(read_shop(&admin, &id).await? == before);
 

@@ -53,7 +53,8 @@ quiltd backup schedule --read-only | grep 'read-only'
 pub(super) async fn follow(hosts: &Hosts) -> Result<()> {
     hosts.run(LOSE_HOSTS).await?;
     let before = hosts.run(LIST_BUCKET).await?;
-    ensure!(before.contains("/dumps-db-0/snapshots/") && before.contains("<IsTruncated>false"), "{before}");
+    ensure!(before.contains("/dumps-db-0/snapshots/"), "{before}");
+    ensure!(before.contains("<IsTruncated>false"), "{before}");
 
     hosts.follow_page(pages::REHEARSAL).await?;
     hosts.run(USE_COPY).await?;

@@ -83,7 +83,8 @@ impl Model {
             let Some(data) = self.ledger.find_data_of(app) else { continue };
             let pod = self.world.find_pod(app).await?;
             let rows = read_rows(&pod.locate_data())?;
-            ensure!(pod.place == data.place && rows == data.rows, "{pod:?} sees {rows:?} instead of {data:?}");
+            ensure!(pod.place == data.place, "{pod:?} sees {rows:?} instead of {data:?}");
+            ensure!(rows == data.rows, "{pod:?} sees {rows:?} instead of {data:?}");
         }
         Ok(())
     }

@@ -191,7 +191,8 @@ impl World {
     /// Returns the Pod of an application. Fails unless it is ready, and its process runs in the directory of its claim.
     pub(super) async fn find_pod(&self, app: App) -> Result<RunningPod> {
         let pod = self.api.get(&format!("/api/v1/namespaces/{app}/pods/db-0")).await?.expect(200)?;
-        ensure!(condition(&pod, "Ready") && pod["metadata"]["deletionTimestamp"].is_null(), "not ready: {pod}");
+        ensure!(condition(&pod, "Ready"), "not ready: {pod}");
+        ensure!(pod["metadata"]["deletionTimestamp"].is_null(), "not ready: {pod}");
 
         let uid = text(&pod["metadata"]["uid"]);
         let pid = fs::read_to_string(self.cluster.directory().join("pids").join(&uid))?.trim().parse()?;

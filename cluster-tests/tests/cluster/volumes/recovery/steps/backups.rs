@@ -36,7 +36,8 @@ impl Model {
         let is_printed = |listed: &&Value| printed.contains(&format!("backup {:.8} has", text(&listed["id"])));
         let listed = elements(&catalog["backups"]).find(is_printed);
         let listed = listed.with_context(|| format!("{printed} is not in {catalog}"))?;
-        ensure!(listed["volume"] == data.place.handle && listed["consistency"] == "one-moment", "{listed}");
+        ensure!(listed["volume"] == data.place.handle, "{listed}");
+        ensure!(listed["consistency"] == "one-moment", "{listed}");
 
         let repository = text(&listed["repository"]);
         let follows_damage = self.ledger.backups.iter().any(|other| other.repository == repository && other.is_suspect);
