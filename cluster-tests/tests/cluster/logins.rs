@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 const SESSION: &str = "/api/console/session";
 
 /// An OpenID Connect provider, and the tenant whose clusters its users may reach.
+#[derive(Clone, Copy)]
 struct Issuer<'a> {
     url: &'a str,
     certificate: &'a str,

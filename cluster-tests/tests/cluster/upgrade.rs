@@ -395,7 +395,7 @@ async fn an_upgrade_by_the_manual_fails_no_request() -> Result<()> {
     let installed = Installed::new(previous.as_ref())?;
     let proxies = Some(ProxyPlan { previous: Some(installed.path()), ..ProxyPlan::default() });
     let plan = Plan { shape: Shape { replicas: 3, agents: 1 }, proxies, ..Plan::default() };
-    let mut cluster = Cluster::launch(plan).await?;
+    let cluster = Cluster::launch(plan).await?;
     cluster.wait_for_features().await?;
     let clients = cluster.ids().into_iter().map(|id| cluster.admin(id)).collect::<Result<Vec<_>>>()?;
     let pod = run_pod(&clients[0], "before").await?;
