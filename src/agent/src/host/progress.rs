@@ -58,6 +58,8 @@ mod tests {
 
     const PAUSE: Duration = Duration::from_millis(20);
 
+    /// Records progress for five times `PAUSE`. A slow machine cannot turn this into a stall: each step's timer starts
+    /// before its progress is recorded, so it expires before the limit, and `limit_pause` polls the work first.
     async fn advance_slowly(progress: &LastProgress) {
         for _ in 0..20 {
             let step = tokio::time::sleep(PAUSE / 4);

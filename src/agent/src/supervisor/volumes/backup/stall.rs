@@ -63,12 +63,24 @@ impl Drop for OpenRequest {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt;
+
     use super::*;
 
     const LIMIT: Duration = Duration::from_millis(30);
 
+    /// Whether the watch reports a stall once `LIMIT` has passed. The watch is polled only before and after a sleep,
+    /// so it races with no timer, and the result is the same on a slow machine.
     async fn stalls(watch: &StallWatch) -> bool {
-        tokio::time::timeout(LIMIT * 4, watch.wait_for_stall(LIMIT)).await.is_ok()
+        let mut stall = pin!(watch.wait_for_stall(LIMIT));
+        if stall.as_mut().now_or_never().is_some() {
+            return true;
+        }
+
+        tokio::time::sleep(LIMIT * 4).await;
+        stall.now_or_never().is_some()
     }
 
     #[tokio::test]
