@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use procfs::{CpuTime, CurrentSI, KernelStats};
 use quilt_api_types::agents::{ContainerUsage, NodeUsage, PodUsage};
 use tokio::time::Instant;
 
@@ -83,7 +84,7 @@ impl Reading {
     pub(crate) fn take(containers: BTreeMap<String, Usage>) -> Option<Self> {
         let memory = std::fs::read_to_string("/proc/meminfo").ok()?;
         let memory_kib = memory_line(&memory, "MemTotal:")?.saturating_sub(memory_line(&memory, "MemAvailable:")?);
-        let cpu_time = cpu_time(busy_ticks(&std::fs::read_to_string("/proc/stat").ok()?)?);
+        let cpu_time = cpu_time(busy_ticks(&KernelStats::current().ok()?.total));
         Some(Self { at: Instant::now(), cpu_time, memory_kib, containers })
     }
 
@@ -134,25 +135,26 @@ pub(crate) fn cpu_nano(used: Duration, window: Duration) -> u64 {
     u64::try_from(used.as_nanos() * 1_000_000_000 / window.as_nanos().max(1)).unwrap_or(u64::MAX)
 }
 
-/// Returns the clock ticks that all CPUs together have worked, from the text of `/proc/stat`.
-fn busy_ticks(stat: &str) -> Option<u64> {
-    let fields = stat.lines().next()?.split_whitespace().skip(1);
-    // The fields are user, nice, system, idle, iowait, irq, softirq and steal. The rest, guest time, is part of user
-    // time.
-    let fields: Vec<u64> = fields.take(8).filter_map(|field| field.parse().ok()).collect();
-    let idle = fields.get(3)? + fields.get(4).copied().unwrap_or(0);
-    Some(fields.iter().sum::<u64>().saturating_sub(idle))
+/// Returns the clock ticks in which the CPUs were neither idle nor waiting for I/O.
+fn busy_ticks(time: &CpuTime) -> u64 {
+    // Guest time is not added, because it is part of user time.
+    let interrupts = time.irq.unwrap_or(0) + time.softirq.unwrap_or(0);
+    time.user + time.nice + time.system + interrupts + time.steal.unwrap_or(0)
 }
 
 #[cfg(test)]
 mod tests {
+    use procfs::FromReadSI;
     use serde_json::json;
 
     use super::*;
 
     #[test]
     fn files_of_the_kernel_are_read() {
-        assert_eq!(busy_ticks("cpu  10 1 5 100 20 1 2 3 4 0\ncpu0 1"), Some(22));
+        let text = "cpu  10 1 5 100 20 1 2 3 4 0\ncpu0 1 0 0 0\nctxt 1\nbtime 1\nprocesses 1\n";
+        let stats = KernelStats::from_read(text.as_bytes(), procfs::current_system_info()).expect("valid");
+        assert_eq!(busy_ticks(&stats.total), 22);
+
         assert_eq!(memory_line("MemTotal:  16 kB\nMemAvailable:   4 kB\n", "MemAvailable:"), Some(4));
     }
 

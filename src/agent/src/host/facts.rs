@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
 
+use procfs::{Current, LoadAverage};
 use quilt_api_types::Strings;
 use quilt_api_types::agents::SystemInfo;
 use reqwest::Url;
@@ -85,6 +86,16 @@ pub(crate) fn memory_kib() -> Option<u64> {
     memory_line(&read_text("/proc/meminfo")?, "MemTotal:")
 }
 
+/// Returns the number of threads that exist on this host. Each of them uses a process ID.
+pub(crate) fn count_threads() -> Option<u64> {
+    Some(LoadAverage::current().ok()?.max.into())
+}
+
+/// Returns the kernel's limit for process IDs.
+pub(crate) fn read_pid_max() -> Option<u64> {
+    procfs::sys::kernel::pid_max().ok()?.try_into().ok()
+}
+
 /// The software of the host, without the version of the runtime.
 pub(crate) fn system() -> SystemInfo {
     let release = read_text("/etc/os-release").or_else(|| read_text("/usr/lib/os-release")).unwrap_or_default();
@@ -106,7 +117,10 @@ pub(crate) fn read_text(path: impl AsRef<Path>) -> Option<String> {
     Some(std::fs::read_to_string(path).ok()?.trim().to_owned())
 }
 
-/// A field of `/proc/meminfo`, in KiB.
+/// Returns a field of `/proc/meminfo`, in KiB.
+///
+/// The `procfs` crate is not used, because it rejects the whole file if a field such as `Slab` is missing, as in the
+/// sandbox gVisor. The node would then have no memory capacity.
 pub(crate) fn memory_line(meminfo: &str, field: &str) -> Option<u64> {
     let line = meminfo.lines().find(|line| line.starts_with(field))?;
     line.split_whitespace().nth(1)?.parse().ok()

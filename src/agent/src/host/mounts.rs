@@ -91,6 +91,7 @@ impl Entry<'_> {
     }
 }
 
+/// Parses a mount table. The `procfs` crate is not used, because it rejects a table with a path that is not UTF-8.
 fn parse_entries(mountinfo: &[u8]) -> impl Iterator<Item = Entry<'_>> {
     mountinfo.split(|byte| *byte == b'\n').filter_map(|line| {
         let mut fields = line.split(|byte| *byte == b' ').skip(2);

@@ -13,7 +13,7 @@ use super::sample::{Depth, PodSample, Sample};
 use super::volumes::FIGURES;
 use crate::endpoint::usage::cpu_nano;
 use crate::host::clock;
-use crate::host::facts::read_text;
+use crate::host::facts::{count_threads, read_pid_max};
 use crate::runtime::statistics::{Counter, Statistics};
 use crate::runtime::volumes::{self, DiskUsage};
 use crate::supervisor::Pods;
@@ -129,12 +129,7 @@ impl Summary {
         node["fs"] = self.describe_disk(&self.disk, None);
         node["runtime"] = json!({"imageFs": node["fs"], "containerFs": node["fs"]});
 
-        let threads =
-            read_text("/proc/loadavg").and_then(|load| load.split_once('/')?.1.split(' ').next()?.parse().ok());
-        node["rlimit"] = self.stamp([
-            ("maxpid", read_text("/proc/sys/kernel/pid_max").and_then(|it| it.parse().ok())),
-            ("curproc", threads),
-        ]);
+        node["rlimit"] = self.stamp([("maxpid", read_pid_max()), ("curproc", count_threads())]);
         if let Some(together) = &sample.together {
             node["systemContainers"] = json!([self.describe_usage("pods", together, &booted)]);
             node["systemContainers"][0]["name"] = json!("pods");

@@ -6,7 +6,7 @@ use std::path::Path;
 use quilt_api_types::agents::Pressure;
 use quilt_values::quantity::{Format, Quantity};
 
-use crate::host::facts::{memory_line, read_text};
+use crate::host::facts::{count_threads, memory_line, read_pid_max, read_text};
 
 pub(super) const DEFAULT: &str = "memory.available<100Mi,nodefs.available<5%,nodefs.inodesFree<5%";
 /// The names of the signals. `nodefs` and `imagefs` are the same, because images are on the same file system as pods.
@@ -64,12 +64,9 @@ impl Resource {
             Self::Disk => disk().map(|disk| (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)),
             Self::Inodes => disk().map(|disk| (disk.f_ffree, disk.f_files)),
             Self::Pids => {
-                let limit = |name| read_text(Path::new("/proc/sys/kernel").join(name))?.parse::<u64>().ok();
-                let total = limit("pid_max")?.min(limit("threads-max")?);
-
-                // The fourth field of `/proc/loadavg` is `RUNNABLE/EXISTING`, in processes and threads.
-                let load = read_text("/proc/loadavg")?;
-                let used = load.split_once('/')?.1.split(' ').next()?.parse().ok()?;
+                let threads_max = procfs::sys::kernel::threads_max().ok()?;
+                let total = read_pid_max()?.min(threads_max.into());
+                let used = count_threads()?;
                 Some((total.saturating_sub(used), total))
             }
         }

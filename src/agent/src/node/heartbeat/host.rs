@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
+use procfs::FromRead;
+use procfs::process::Stat;
 use quilt_api_types::agents::{Heartbeat, HostClaim};
 use quilt_api_types::nodes::NodeState;
 use quilt_durable as durable;
@@ -50,8 +52,7 @@ impl Host {
             return Err(refusal(data, node));
         }
 
-        let init = read_text("/proc/1/stat").unwrap_or_default();
-        let started = init.rsplit(')').next().and_then(|fields| fields.split_whitespace().nth(19)).unwrap_or_default();
+        let started = Stat::from_file("/proc/1/stat").map(|init| init.starttime.to_string()).unwrap_or_default();
         let boot = format!("{} {started}", read_text("/proc/sys/kernel/random/boot_id").unwrap_or_default());
         let inode = data.join("").metadata().map_err(AgentError::file(data.join("")))?.ino();
 

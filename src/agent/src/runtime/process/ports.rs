@@ -8,6 +8,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use procfs::FromReadSI;
+use procfs::net::{TcpNetEntries, TcpNetEntry, TcpState};
+use procfs::process::FDTarget;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -17,8 +20,6 @@ use crate::runtime::process::table::{FirstProcess, ProcessTable};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limits the parallel lookups of addresses, because each lookup reads a file of every process on the host.
 static LOOKUPS: Semaphore = Semaphore::const_new(2);
-/// The state of a listening socket in `/proc/net/tcp`.
-const LISTENING: &str = "0A";
 
 /// Connects to a port on which a process of these containers listens.
 ///
@@ -69,8 +70,9 @@ fn addresses_of(containers: Vec<FirstProcess>, port: u16) -> Vec<IpAddr> {
 /// PID or `self`.
 pub(crate) fn listening_sockets(process: &str) -> impl Iterator<Item = (u64, SocketAddr)> {
     ["tcp", "tcp6"].into_iter().flat_map(move |table| {
-        let table = std::fs::read_to_string(format!("/proc/{process}/net/{table}")).unwrap_or_default();
-        table.lines().filter_map(listener).collect::<Vec<_>>()
+        let table = TcpNetEntries::from_file(format!("/proc/{process}/net/{table}"), procfs::current_system_info());
+        let entries = table.map(|table| table.0).unwrap_or_default();
+        entries.into_iter().filter_map(|entry| listener(&entry))
     })
 }
 
@@ -94,27 +96,20 @@ fn reachable(own: &[IpAddr], others: &[IpAddr]) -> Vec<IpAddr> {
 
 /// The inode of a socket, from the target of a link in `/proc/PID/fd`.
 fn socket(target: &str) -> Option<u64> {
-    target.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+    match target.parse() {
+        Ok(FDTarget::Socket(inode)) => Some(inode),
+        _ => None,
+    }
 }
 
-/// The inode and the address of a listening socket, from a line of `/proc/net/tcp` or `tcp6`.
-fn listener(line: &str) -> Option<(u64, SocketAddr)> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let [_, local, _, state, _, _, _, _, _, inode, ..] = fields.as_slice() else { return None };
-    if *state != LISTENING {
+/// Returns the inode and the address of a socket, if it listens. An IPv4-mapped address is returned as IPv4.
+fn listener(entry: &TcpNetEntry) -> Option<(u64, SocketAddr)> {
+    if entry.state != TcpState::Listen {
         return None;
     }
 
-    let (address, port) = local.split_once(':')?;
-    // The address is in network order, but printed as 32-bit words in the host's byte order.
-    let word = |at: usize| Some(u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
-    let address = if address.len() == 8 {
-        IpAddr::from(word(0)?)
-    } else {
-        let words = [word(0)?, word(8)?, word(16)?, word(24)?];
-        IpAddr::from(<[u8; 16]>::try_from(words.concat()).ok()?).to_canonical()
-    };
-    Some((inode.parse().ok()?, SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?)))
+    let address = entry.local_address;
+    Some((entry.inode, SocketAddr::new(address.ip().to_canonical(), address.port())))
 }
 
 #[cfg(test)]
@@ -124,12 +119,19 @@ mod tests {
     use super::*;
     use crate::runtime::process::table::start_ticks;
 
+    /// Returns the listener in a table that has a header and one socket.
+    fn find_listener(address: &str, state: &str) -> Option<(u64, SocketAddr)> {
+        let text = format!(
+            "  sl  local_address rem_address   st tx_queue\n\
+             0: {address} 00000000:0000 {state} 00000000:00000000 00:00000000 00000000  1000 0 4711 1 0 100"
+        );
+        let table = TcpNetEntries::from_read(text.as_bytes(), procfs::current_system_info()).expect("a table");
+        table.0.iter().find_map(listener)
+    }
+
     #[test]
     fn listening_sockets_are_read() {
-        let line = |address: &str, state: &str| {
-            format!("   0: {address} 00000000:0000 {state} 00000000:00000000 00:00000000 00000000  1000 0 4711 1 0 100")
-        };
-        let found = |address: &str| listener(&line(address, "0A")).map(|(inode, address)| (inode, address.to_string()));
+        let found = |address: &str| find_listener(address, "0A").map(|(inode, address)| (inode, address.to_string()));
         // Numbers of a little-endian host.
         if cfg!(target_endian = "little") {
             assert_eq!(found("0100007F:1F90"), Some((4711, "127.0.0.1:8080".to_owned())));
@@ -137,8 +139,7 @@ mod tests {
             assert_eq!(found("0000000000000000FFFF00000100007F:0050"), Some((4711, "127.0.0.1:80".to_owned())));
         }
 
-        assert_eq!(listener(&line("0100007F:1F90", "01")), None, "a connection");
-        assert_eq!(listener("  sl  local_address rem_address   st tx_queue"), None);
+        assert_eq!(find_listener("0100007F:1F90", "01"), None, "a connection");
         assert_eq!(socket("socket:[4711]"), Some(4711));
         assert_eq!(socket("/dev/null"), None);
     }

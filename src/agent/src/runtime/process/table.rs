@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use procfs::FromRead;
+use procfs::process::{Stat, StatM};
 use rustix::param::page_size;
 
 use crate::host::facts::cpu_time;
@@ -24,6 +26,14 @@ pub(super) struct Process {
     /// The CPU time of the process and of its children that have exited, in clock ticks.
     ticks: u64,
     started: u64,
+}
+
+impl Process {
+    fn from_stat(stat: &Stat) -> Option<Self> {
+        let children_ticks = u64::try_from(stat.cutime + stat.cstime).ok()?;
+        let ticks = stat.utime + stat.stime + children_ticks;
+        Some(Self { parent: stat.ppid, group: stat.pgrp, ticks, started: stat.starttime })
+    }
 }
 
 /// The processes of the host, by PID.
@@ -118,24 +128,12 @@ impl Used {
 
 /// The resident pages of a process, and how many of them others may share.
 fn memory_of(pid: i32) -> Option<(u64, u64)> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/statm")).ok()?;
-    let mut fields = text.split_whitespace().skip(1);
-    Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
+    let pages = StatM::from_file(format!("/proc/{pid}/statm")).ok()?;
+    Some((pages.resident, pages.shared))
 }
 
 fn read(pid: i32) -> Option<Process> {
-    // The text is decoded lossily, because the kernel cuts the command's name at 15 bytes, even within a character.
-    parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat")).ok()?))
-}
-
-fn parse(stat: &str) -> Option<Process> {
-    // The name of the command is in parentheses, and may itself contain parentheses.
-    let (_, rest) = stat.rsplit_once(") ")?;
-    let fields: Vec<&str> = rest.split_whitespace().collect();
-    let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
-    let id = |at: usize| fields.get(at)?.parse::<i32>().ok();
-    let ticks = number(11)? + number(12)? + number(13)? + number(14)?;
-    Some(Process { parent: id(1)?, group: id(2)?, ticks, started: number(19)? })
+    Process::from_stat(&Stat::from_file(format!("/proc/{pid}/stat")).ok()?)
 }
 
 #[cfg(test)]
@@ -182,7 +180,10 @@ mod tests {
 
     #[test]
     fn files_of_the_kernel_are_read() {
-        let stat = "7 (a) b) S 1 7 7 0 -1 4194560 100 0 0 0 3 4 5 6 20 0 1 0 999 1000 200 18446744073709551615";
+        let parse = |text: &str| Process::from_stat(&Stat::from_read(text.as_bytes()).ok()?);
+        let stat = "7 (a) b) S 1 7 7 0 -1 4194560 100 0 0 0 3 4 5 6 20 0 1 0 999 1000 200 18446744073709551615 \
+            0 0 0 0 0 0 0 0 0 0 0 0";
+
         assert_eq!(parse(stat), Some(Process { parent: 1, group: 7, ticks: 18, started: 999 }));
         assert_eq!(parse("7 (a) S 1"), None);
     }

@@ -224,6 +224,7 @@ pub(super) fn find_shims(paths: &Paths) -> Vec<Shim> {
     let socket = paths.socket();
 
     let read_shim = |process: std::fs::DirEntry| {
+        // The words stay bytes, because the path of the socket need not be UTF-8, which the `procfs` crate requires.
         let line = std::fs::read(process.path().join("cmdline")).ok()?;
         let mut words = line.split(|byte| *byte == 0);
         words.next().filter(|program| program.ends_with(b"containerd-shim-runc-v2"))?;

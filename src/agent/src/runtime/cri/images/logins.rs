@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use quilt_api_types::agents::RegistryLogin;
+use wildmatch::WildMatchPattern;
 
 use super::reference::{DOCKER_HUB, Reference, split_port};
 
@@ -41,11 +42,8 @@ fn applies(key: &str, image: &Reference) -> bool {
 
 /// Whether `text` matches a pattern in which `*` stands for any text.
 fn matches_glob(pattern: &str, text: &str) -> bool {
-    let Some((first, rest)) = pattern.split_once('*') else { return pattern == text };
-    let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
-
-    let between = text.strip_prefix(first).and_then(|text| text.strip_suffix(last));
-    between.and_then(|text| middle.split('*').try_fold(text, |text, part| Some(text.split_once(part)?.1))).is_some()
+    // NUL takes the place of the wildcard for one character, so that `?` is not special.
+    WildMatchPattern::<'*', '\0'>::new(pattern).matches(text)
 }
 
 #[cfg(test)]
@@ -74,6 +72,7 @@ mod tests {
             ("*.example.com", "example.com/app", false),
             ("eu-*-*1.example.*", "eu-west-1.example.com/app", true),
             ("ab*ba.example.com", "aba.example.com/app", false),
+            ("?.example.com", "a.example.com/app", false),
             ("example.com/team", "example.com/team/app", true),
             ("example.com/team", "example.com/other/app", false),
             ("", "nginx", false),

@@ -10,6 +10,8 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use procfs::FromRead;
+use procfs::process::Io;
 use quilt_api_types::volume_backups::{Consistency, Verb, VolumeSource};
 use quilt_durable as durable;
 use quilt_values::size::format_size;
@@ -218,9 +220,8 @@ impl FillJob {
 
         let show = async {
             loop {
-                let text = std::fs::read_to_string(&counters).unwrap_or_default();
-                let bytes = text.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok());
-                progress.send_replace(format!("cloning: copied {}", format_size(bytes.unwrap_or(0))));
+                let bytes = Io::from_file(&counters).map_or(0, |io| io.wchar);
+                progress.send_replace(format!("cloning: copied {}", format_size(bytes)));
                 sleep(Duration::from_secs(1)).await;
             }
         };
