@@ -13,9 +13,8 @@ use crate::pod::assignment::{Assignment, Tokens};
 use crate::supervisor::observation::{Observation, Progress};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How often tokens are requested from a control plane that issues none. An earlier release issues none until it is
-/// upgraded.
-const UPGRADE_INTERVAL: Duration = Duration::from_secs(60);
+/// How often tokens are requested if the control plane has issued none, or does not know the placement.
+const NO_TOKENS_INTERVAL: Duration = Duration::from_secs(60);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps the tokens in `assignment` valid as long as the pod runs.
@@ -50,13 +49,13 @@ async fn renew(session: &Session, assignment: &watch::Sender<Assignment>) {
                 } else {
                     let (tokens, renewal) = group_by_volume(answer.tokens);
                     store(assignment, tokens);
-                    renewal.unwrap_or(UPGRADE_INTERVAL)
+                    renewal.unwrap_or(NO_TOKENS_INTERVAL)
                 }
             }
             Err(SessionError::Removed) => return,
             Err(SessionError::Refused { status: 404, .. }) => {
                 store(assignment, Tokens::new());
-                UPGRADE_INTERVAL
+                NO_TOKENS_INTERVAL
             }
             Err(SessionError::Refused { status, message }) => {
                 warn!(%pod, status, %message, "the control plane refused to issue tokens for the pod");

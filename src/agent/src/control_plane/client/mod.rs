@@ -60,7 +60,7 @@ pub(crate) struct ApiRequest {
     body: Option<Bytes>,
     /// How long the replica may hold the request before it responds.
     wait: Duration,
-    /// Whether replicas of 0.3.0 lack the route, so that 404 makes the client try the next replica.
+    /// Whether older replicas lack the route, so that 404 makes the client try the next replica.
     is_new: bool,
     /// The node whose token the request carries.
     node: Option<Arc<Identity>>,
@@ -93,7 +93,10 @@ impl ApiRequest {
         Self { node: Some(Arc::clone(node)), ..self }.header("x-quilt-node-token", &node.token)
     }
 
-    /// Marks the request as one whose route replicas of 0.3.0 lack.
+    /// Marks the request as one whose route older replicas lack. Their 404 then counts as no response.
+    ///
+    /// The mark is for routes that release 0.4.0 lacks. It is also for routes that the unsupported release 0.3.0 lacks,
+    /// if the agent must wait for the upgrade of such a replica and not act on a refusal.
     pub(crate) fn on_new_route(self) -> Self {
         Self { is_new: true, ..self }
     }
@@ -253,7 +256,7 @@ impl ControlPlane {
                     AttemptFailure {
                         may_have_applied: false,
                         doubt: None,
-                        reason: "it runs release 0.3.0 or an earlier one".to_owned(),
+                        reason: "it runs an earlier release, which lacks this route".to_owned(),
                     }
                 }
                 Ok(response) => return Ok(response),

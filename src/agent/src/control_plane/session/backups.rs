@@ -27,12 +27,12 @@ impl Session {
         wait_secs: u64,
     ) -> Result<BackupTasks, SessionError> {
         let path = self.path(&format!("/backup-tasks?wait_secs={wait_secs}&volumes={}", volumes.join(",")));
-        Ok(self.send(ApiRequest::get(path).long_poll(Duration::from_secs(wait_secs)).on_new_route()).await?.body)
+        Ok(self.send(ApiRequest::get(path).long_poll(Duration::from_secs(wait_secs))).await?.body)
     }
 
     pub(crate) async fn report_task(&self, volume: &str, body: &TaskReport) -> Result<(), SessionError> {
         let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/report")), body);
-        self.send::<Success>(request.on_new_route()).await.map(drop)
+        self.send::<Success>(request).await.map(drop)
     }
 
     pub(crate) async fn report_directories(&self, body: &DirectoryReport) -> Result<DirectoryVerdict, SessionError> {

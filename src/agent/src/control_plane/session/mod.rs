@@ -16,7 +16,6 @@ use quilt_api_types::network::ClusterNetwork;
 use quilt_api_types::nodes::{AccessDecision, AccessReview, Allocation};
 use quilt_api_types::service::Success;
 use quilt_api_types::storage::{CsiVolume, MeasuredClaim, NodeStorage, PodVolume, StorageAccepted, VolumeSize};
-use serde::Serialize;
 use thiserror::Error;
 
 use crate::control_plane::client::{Answer, ApiRequest, ApiResponse, CA_HEADER, ControlPlane, Unavailable};
@@ -134,6 +133,8 @@ impl Session {
     }
 
     fn long_poll(&self, route: &str, etag: Option<&str>, waits: bool) -> ApiRequest {
+        // A replica of 0.3.0 ignores `timeout_secs`. Without `wait_secs` it would respond at once, and the agent would
+        // poll it in a busy loop.
         let (wait_secs, timeout_secs) = if waits { (WAIT_SECS_MAX, POLL_TIMEOUT_SECS) } else { (0, 0) };
         let request =
             ApiRequest::get(self.path(&format!("/{route}?wait_secs={wait_secs}&timeout_secs={timeout_secs}")));
@@ -157,28 +158,27 @@ impl Session {
     /// Succeeds if the data of the volume is to be deleted now.
     pub(crate) async fn delete_volume(&self, volume: &str) -> Result<VolumeDirectory, SessionError> {
         let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/deletion")), &());
-        Ok(self.send(request.on_new_route()).await?.body)
+        Ok(self.send(request).await?.body)
     }
 
     pub(crate) async fn report_storage(&self, body: &NodeStorage) -> Result<StorageAccepted, SessionError> {
-        self.post_to_new_route("/storage", body).await
+        Ok(self.send(ApiRequest::post(self.path("/storage"), body)).await?.body)
     }
 
     pub(crate) async fn describe_volume(&self, placement: &str, volume: &str) -> Result<CsiVolume, SessionError> {
         let body = PodVolume { volume: volume.to_owned() };
-        self.post_to_new_route(&format!("/placements/{placement}/csi-volume"), &body).await
+        let request = ApiRequest::post(self.path(&format!("/placements/{placement}/csi-volume")), &body);
+        Ok(self.send(request).await?.body)
     }
 
     pub(crate) async fn record_expansion(&self, placement: &str, body: &VolumeSize) -> Result<(), SessionError> {
-        self.post_to_new_route::<Success>(&format!("/placements/{placement}/expansion"), body).await.map(drop)
+        let request = ApiRequest::post(self.path(&format!("/placements/{placement}/expansion")), body);
+        self.send::<Success>(request).await.map(drop)
     }
 
     pub(crate) async fn record_usage(&self, placement: &str, body: &VolumeSize) -> Result<MeasuredClaim, SessionError> {
-        self.post_to_new_route(&format!("/placements/{placement}/claim-usage"), body).await
-    }
-
-    async fn post_to_new_route<T: Answer>(&self, tail: &str, body: &impl Serialize) -> Result<T, SessionError> {
-        Ok(self.send(ApiRequest::post(self.path(tail), body).on_new_route()).await?.body)
+        let request = ApiRequest::post(self.path(&format!("/placements/{placement}/claim-usage")), body);
+        Ok(self.send(request).await?.body)
     }
 
     pub(crate) async fn report(&self, placement: &str, body: &PlacementReport) -> Result<(), SessionError> {

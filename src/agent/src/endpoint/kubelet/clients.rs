@@ -16,8 +16,8 @@ const ANONYMOUS_MAX: usize = 256;
 /// Whether a certificate that the trusted CA has signed belongs to the agent's control plane. A company's CA has signed
 /// many other certificates too.
 ///
-/// A replica presents a certificate that names the `cluster`. A replica that lacks the key of the CA, or is of release
-/// 0.2.0, presents its serving certificate instead, which is valid for one of the `replicas`.
+/// A replica presents a certificate that names the `cluster`. A replica that lacks the key of the CA presents its
+/// serving certificate instead, which is valid for one of the `replicas`.
 pub(super) fn is_control_plane(certificate: &CertificateDer<'_>, cluster: &str, replicas: &[String]) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
     let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());

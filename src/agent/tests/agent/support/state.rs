@@ -43,7 +43,7 @@ pub(crate) struct State {
     pub(crate) ca: Option<String>,
     /// The digest of the CA file that the last heartbeat has reported.
     pub(crate) reported_ca: String,
-    /// The value of the header that lists the replicas. Release 0.2.0 does not send that header.
+    /// The value of the header that lists the replicas. With `None`, the header is not sent.
     pub(crate) replicas: Option<String>,
     /// How many health probes (`/readyz`) were answered.
     pub(crate) probes: usize,

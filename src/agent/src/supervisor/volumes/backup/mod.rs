@@ -91,7 +91,7 @@ pub(crate) async fn serve_backups(pods: Arc<Pods>, session: Session) {
             Ok(()) => POLL_PAUSE,
             Err(error) => {
                 debug!(%error, "cannot ask for backups, or report on one");
-                let is_brief = matches!(&error, SessionError::Unavailable(cause) if !cause.is_outdated);
+                let is_brief = matches!(error, SessionError::Unavailable(_));
                 if is_brief { SHORT_PAUSE } else { LONG_PAUSE }
             }
         };
@@ -261,7 +261,7 @@ impl TaskReporter<'_> {
         let mut backoff = RetryBackoff::default();
         loop {
             match self.session.report_task(volume, &report).await {
-                Err(SessionError::Unavailable(cause)) if !cause.is_outdated => backoff.wait().await,
+                Err(SessionError::Unavailable(_)) => backoff.wait().await,
                 sent => return sent,
             }
         }
