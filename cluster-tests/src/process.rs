@@ -9,6 +9,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use procfs::FromRead;
+use procfs::process::Stat;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::panics;
@@ -79,9 +81,7 @@ pub fn is_alive(pid: u32) -> bool {
 }
 
 fn read_state(pid: u32) -> Result<char> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The state follows the program's name, which is in parentheses and may itself contain parentheses.
-    stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).context("a process has a state")
+    Ok(Stat::from_file(format!("/proc/{pid}/stat"))?.state)
 }
 
 fn to_pid(pid: u32) -> Result<Pid> {

@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use procfs::FromRead;
+use procfs::process::Schedstat;
 
 use crate::cluster::Cluster;
 
@@ -187,11 +189,12 @@ fn read_waits(pids: &[u32]) -> Waits {
     for pid in pids.iter().copied().chain([std::process::id()]) {
         let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { continue };
         for thread in threads.flatten() {
-            let Ok(text) = fs::read_to_string(thread.path().join("schedstat")) else { continue };
-            let mut words = text.split_whitespace().filter_map(|word| word.parse().ok());
-            if let (Some(ran), Some(waited)) = (words.next(), words.next()) {
-                waits.insert((pid, thread.file_name().to_string_lossy().into_owned()), (ran, waited));
-            }
+            // This loop runs very often, and `fs::read` makes one system call less than `Schedstat::from_file`.
+            let Ok(bytes) = fs::read(thread.path().join("schedstat")) else { continue };
+            let Ok(times) = Schedstat::from_read(bytes.as_slice()) else { continue };
+
+            let thread_id = thread.file_name().to_string_lossy().into_owned();
+            waits.insert((pid, thread_id), (times.sum_exec_runtime, times.run_delay));
         }
     }
 

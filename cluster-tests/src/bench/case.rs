@@ -1,5 +1,7 @@
 //! [`Case`]: the measurements of the store's benchmark, and the names of the rows that each adds to the result.
 
+use wildmatch::WildMatchPattern;
+
 use super::client::Freshness;
 use super::load::{SliceResult, Work};
 use super::pairs::Pair;
@@ -216,12 +218,8 @@ impl Case {
 
 /// Whether a row's name contains this pattern, with `*` for anything.
 pub(super) fn matches(pattern: &str, row: &str) -> bool {
-    let mut rest = row;
-    for part in pattern.split('*') {
-        let Some(start) = rest.find(part) else { return false };
-        rest = &rest[start + part.len()..];
-    }
-    true
+    // NUL takes the place of the wildcard for one character, so that `?` is not special.
+    WildMatchPattern::<'*', '\0'>::new(&format!("*{pattern}*")).matches(row)
 }
 
 /// Reads a quantity from the slices of both sides.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use procfs::{Current, LoadAverage};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -175,8 +176,9 @@ impl Options {
             None => "etcd: absent".to_owned(),
         };
         let cpus = build.cpus;
-        let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-        let load = load.split_whitespace().take(3).collect::<Vec<_>>().join(" ");
+        let load = LoadAverage::current()
+            .map(|load| format!("{:.2} {:.2} {:.2}", load.one, load.five, load.fifteen))
+            .unwrap_or_default();
         let kind = if self.selection.quick { "quick run, a first look only" } else { "run" };
 
         let (text, more) = more;

@@ -1,10 +1,11 @@
 //! Reads the CPU time, the memory and the disk writes of processes from `/proc`, and sets their resource limits.
 
-use std::fs::read_to_string;
 use std::ops::Sub;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use procfs::process::{Io, Stat, Status};
+use procfs::{CurrentSI, FromRead, KernelStats};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
@@ -39,8 +40,8 @@ pub fn of(pids: &[u32]) -> Result<Usage> {
     for pid in pids {
         sum.cpu_us += cpu_us(&format!("/proc/{pid}/stat"))?;
         // Only the process's owner and root may read this file. Without it, the row of written bytes is omitted.
-        if let Ok(io) = read_to_string(format!("/proc/{pid}/io")) {
-            sum.written_bytes += field(&io, "write_bytes:").context("no write_bytes")?;
+        if let Ok(io) = Io::from_file(format!("/proc/{pid}/io")) {
+            sum.written_bytes += io.write_bytes;
         }
     }
     Ok(sum)
@@ -60,19 +61,19 @@ pub fn own_cpu_us() -> Result<u64> {
 }
 
 fn cpu_us(path: &str) -> Result<u64> {
-    let stat = read_to_string(path).with_context(|| format!("{path} cannot be read"))?;
-    let (_, fields) = stat.rsplit_once(") ").context("a stat line without a name")?;
-    // User and system time are the fields 14 and 15, and the name is field 2.
-    let ticks: u64 = fields.split(' ').skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum();
-    Ok(ticks * TICK_US)
+    let stat = Stat::from_file(path).with_context(|| format!("{path} cannot be read"))?;
+    Ok((stat.utime + stat.stime) * TICK_US)
+}
+
+fn read_status(pid: u32) -> Result<Status> {
+    Ok(Status::from_file(format!("/proc/{pid}/status"))?)
 }
 
 /// Returns the highest memory usage so far of any of these processes, in KiB.
 pub fn peak_rss_kib(pids: &[u32]) -> Result<u64> {
     let mut most = 0;
     for pid in pids {
-        let status = read_to_string(format!("/proc/{pid}/status"))?;
-        most = most.max(field(&status, "VmHWM:").context("no VmHWM")?);
+        most = most.max(read_status(*pid)?.vmhwm.context("no VmHWM")?);
     }
     Ok(most)
 }
@@ -85,13 +86,12 @@ pub fn forget_peak(pid: u32) -> Result<()> {
 
 /// Returns the current memory usage of each process, in KiB.
 pub fn rss_kib(pids: &[u32]) -> Result<Vec<u64>> {
-    let read_rss = |pid: &u32| field(&read_to_string(format!("/proc/{pid}/status"))?, "VmRSS:").context("no VmRSS");
-    pids.iter().map(read_rss).collect()
+    pids.iter().map(|pid| read_status(*pid)?.vmrss.context("no VmRSS")).collect()
 }
 
 /// Lets a process map only so many more bytes of memory. Beyond that its allocations fail, which ends it.
 pub fn cap_memory(pid: u32, more_bytes: u64) -> Result<()> {
-    let mapped_kib = field(&read_to_string(format!("/proc/{pid}/status"))?, "VmData:").context("no VmData")?;
+    let mapped_kib = read_status(pid)?.vmdata.context("no VmData")?;
     let cap = Some((mapped_kib << 10) + more_bytes);
     let pid = Pid::from_raw(pid.try_into()?).context("a pid is positive")?;
     prlimit(Some(pid), Resource::Data, Rlimit { current: cap, maximum: cap })?;
@@ -134,17 +134,9 @@ pub struct Host {
 
 /// Returns the CPU time of this host since its start.
 pub fn host() -> Result<Host> {
-    let stat = read_to_string("/proc/stat")?;
-    let all = stat.lines().next().and_then(|line| line.strip_prefix("cpu ")).context("no cpu line")?;
-    let ticks: Vec<u64> = all.split_whitespace().filter_map(|field| field.parse().ok()).collect();
+    let ticks = KernelStats::current()?.total;
 
-    // The columns are user, nice, system, idle, iowait, irq, softirq and steal. Guests are part of user time.
-    let sum_us = |columns: &[usize]| columns.iter().filter_map(|column| ticks.get(*column)).sum::<u64>() * TICK_US;
-    Ok(Host { busy_us: sum_us(&[0, 1, 2, 5, 6]), stolen_us: sum_us(&[7]) })
-}
-
-/// Returns the number after `name` in a file of `/proc` that has one field on each line.
-fn field(text: &str, name: &str) -> Option<u64> {
-    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-    line.split_whitespace().next()?.parse().ok()
+    // Guest time is not added, because it is part of user time.
+    let busy = ticks.user + ticks.nice + ticks.system + ticks.irq.unwrap_or(0) + ticks.softirq.unwrap_or(0);
+    Ok(Host { busy_us: busy * TICK_US, stolen_us: ticks.steal.unwrap_or(0) * TICK_US })
 }

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use procfs::FromRead;
+use procfs::process::StatM;
 use serde::Serialize;
 
 const MINUTE_MS: u64 = 60_000;
@@ -61,9 +63,8 @@ impl Memory {
 
 /// Returns the resident memory of a process in MiB, or `None` if it does not run.
 pub(super) fn resident_mib(process: u32) -> Option<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{process}/statm")).ok()?;
-    let pages: u64 = text.split_whitespace().nth(1)?.parse().ok()?;
-    Some(pages * u64::try_from(rustix::param::page_size()).ok()? / (1 << 20))
+    let pages = StatM::from_file(format!("/proc/{process}/statm")).ok()?.resident;
+    Some(pages * procfs::page_size() / (1 << 20))
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde_json::json;
+use wildmatch::WildMatchPattern;
 
 use self::answer::Answer;
 pub use self::exceptions::{Differences, Exceptions, Row};
@@ -129,10 +130,8 @@ fn hash(text: &str) -> u64 {
 
 /// Whether the whole text matches a pattern in which `*` stands for any text.
 fn matches(pattern: &str, text: &str) -> bool {
-    let mut pieces = pattern.split('*');
-    let Some(rest) = text.strip_prefix(pieces.next().unwrap_or_default()) else { return false };
-    let Some(last) = pieces.next_back() else { return rest.is_empty() };
-    pieces.try_fold(rest, |rest, piece| Some(rest.split_once(piece)?.1)).is_some_and(|rest| rest.ends_with(last))
+    // NUL takes the place of the wildcard for one character, so that `?` is not special.
+    WildMatchPattern::<'*', '\0'>::new(pattern).matches(text)
 }
 
 #[cfg(test)]

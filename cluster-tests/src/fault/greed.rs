@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use procfs::FromRead;
+use procfs::process::Status;
 use quilt_test_support::Rng;
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
@@ -89,9 +91,8 @@ impl Observed {
 /// Returns the anonymous memory of a process. The cap applies to it, since the kernel cannot reclaim it as it can the
 /// pages of files.
 fn anonymous_mib(process: u32) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?.trim().strip_suffix(" kB")?;
-    Some(kib.parse::<u64>().ok()? >> 10)
+    let kib = Status::from_file(format!("/proc/{process}/status")).ok()?.rssanon?;
+    Some(kib >> 10)
 }
 
 /// Returns the size of the files below a directory.

@@ -1,5 +1,8 @@
 //! [`Owners`]: finds the replica that opened a connection. On Linux, `/proc/net/tcp` has the inode of the socket, and
 //! `/proc/PID/fd` has the process that holds it.
+//!
+//! The lookup runs for every connection, so it avoids the `procfs` crate. That crate allocates for each address in the
+//! table, also for those of closed sockets, and makes four system calls for each open file instead of one.
 
 use std::collections::BTreeMap;
 use std::fs;

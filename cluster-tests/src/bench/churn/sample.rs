@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use procfs::FromRead;
+use procfs::process::Schedstat;
 use serde::Serialize;
 
 use crate::cluster::{Cluster, text};
@@ -113,8 +115,8 @@ fn read_thread_times(pid: u32) -> Result<BTreeMap<PathBuf, Duration>> {
     for thread in std::fs::read_dir(format!("/proc/{pid}/task")).context("the replica has ended")? {
         let path = thread?.path().join("schedstat");
         // The thread may just have ended.
-        let Ok(fields) = std::fs::read_to_string(&path) else { continue };
-        times.insert(path, Duration::from_nanos(fields.split(' ').next().unwrap_or_default().parse()?));
+        let Ok(statistics) = Schedstat::from_file(&path) else { continue };
+        times.insert(path, Duration::from_nanos(statistics.sum_exec_runtime));
     }
 
     ensure!(times.values().any(|time| !time.is_zero()), "this kernel does not report the CPU time of threads");
