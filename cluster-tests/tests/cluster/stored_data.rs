@@ -25,6 +25,7 @@ use quilt_storage::Home;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::budgets;
 use crate::monitoring::prometheus;
 
 fn fixture(release: &str, file: &str) -> PathBuf {
@@ -375,6 +376,18 @@ async fn check_backup(release: &str, count: usize) -> Result<()> {
 #[tokio::test]
 async fn data_of_release_0_2_is_served() -> Result<()> {
     check_data(|dir| unpack("5807e09", dir), &fixture("5807e09", "expected.json"), 156, false).await
+}
+
+#[tokio::test]
+async fn budgets_in_data_of_release_0_2_are_enforced_on_request() -> Result<()> {
+    let shape = Shape { replicas: 3, agents: 1 };
+    let cluster = Cluster::launch(Plan { shape, fill: Some(|dir| unpack("5807e09", dir)), ..Plan::default() }).await?;
+    wait_for_level(&cluster).await?;
+
+    budgets::are_enforced_on_request(&cluster.admin(1)?).await?;
+
+    cluster.passed();
+    Ok(())
 }
 
 #[tokio::test]

@@ -16,7 +16,6 @@ use quilt_state::feature::SUPPORTED;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::budgets;
 use crate::restart::{Installed, find_backups};
 use crate::stored_data::wait_for_level;
 
@@ -104,19 +103,7 @@ impl MixedCluster {
 
         for id in self.cluster.ids() {
             let identity = self.identity(id)?;
-            let format = if self.level == 0 { "format = 3\n" } else { "format = 4\n" };
-            ensure!(identity.starts_with(format), "the earlier release cannot read replica {id}: {identity}");
-        }
-
-        if let Some(id) = self.upgraded.first()
-            && self.level < 2
-        {
-            let admin = self.cluster.admin(*id)?;
-            admin.patch("/api/admin/budgets", &json!({"enforced": true})).await?.expect(503)?;
-            admin.post("/quilt/restore", &json!({"at": "1s"})).await?.expect(409)?;
-            let session = admin.post("/api/console/session", &json!({})).await?.expect(200)?;
-            ensure!(session["user"] == "quilt:admin", "{session}");
-            ensure!(session["token"].is_null(), "{session}");
+            ensure!(identity.starts_with("format = 4\n"), "the earlier release cannot read replica {id}: {identity}");
         }
         Ok(())
     }
@@ -144,18 +131,17 @@ async fn check_new_pods_have_tokens(admin: &Client) -> Result<()> {
     admin.wait_until("a new Pod has a token", &format!("{PODS}?labelSelector=app%3Dlate"), has_token).await.map(drop)
 }
 
-/// Checks that the history that the earlier release has written can be restored. Before level 2 it names no user.
-async fn check_earlier_history(admin: &Client, level: u64) -> Result<()> {
+/// Checks that the history that the earlier release has written can be restored.
+async fn check_earlier_history(admin: &Client) -> Result<()> {
     let name = "before-through-1";
     admin.delete(&format!("{CONFIG_MAPS}/{name}")).await?.expect(200)?;
 
     let history = admin.get(&format!("/quilt/history?name={name}")).await?.expect(200)?;
     let deleted = &history["changes"][0];
     let created = &history["changes"][1];
-    let author = json!((level >= 2).then_some("quilt:admin"));
     ensure!(deleted["user"] == "quilt:admin", "{history}");
     ensure!(created["action"] == "create", "{history}");
-    ensure!(created["user"] == author, "{history}");
+    ensure!(created["user"] == "quilt:admin", "{history}");
 
     let restore = json!({"resource": "configmaps", "name": name, "at": created["revision"].to_string()});
     admin.post("/quilt/restore", &restore).await?.expect(200)?;
@@ -211,8 +197,7 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     let cluster = Cluster::launch(Plan { shape: Shape { replicas: 3, agents: 1 }, proxies, ..Plan::default() }).await?;
     cluster.wait_for_features().await?;
 
-    // The first release reports no feature level.
-    let level = cluster.status(1).await?["feature_level"]["in_force"].as_u64().unwrap_or(0);
+    let level = cluster.status(1).await?["feature_level"]["in_force"].as_u64().context("it has no feature level")?;
     let mut mixed = MixedCluster { cluster, upgraded: Vec::new(), level, written: BTreeMap::new() };
 
     let pod = run_pod(&mixed.cluster.admin(1)?, "before").await?;
@@ -247,10 +232,7 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
 
     let admin = mixed.cluster.admin(1)?;
     check_new_pods_have_tokens(&admin).await?;
-    check_earlier_history(&admin, level).await?;
-    if level < 2 {
-        budgets::are_enforced_on_request(&admin).await?;
-    }
+    check_earlier_history(&admin).await?;
 
     // The agent is still of the earlier release.
     let now = admin.get(&format!("{PODS}/before")).await?.expect(200)?;
@@ -273,7 +255,7 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     mixed.cluster.restart_as(1, Build::Previous)?;
     let refused = mixed.cluster.process_mut(1)?.wait_for_exit(LIMIT).await?;
     let output = refused.last_words;
-    let remedy = if level == 0 { "newer quiltd" } else { concat!("start quiltd ", env!("CARGO_PKG_VERSION")) };
+    let remedy = concat!("start quiltd ", env!("CARGO_PKG_VERSION"));
     ensure!(!refused.status.success(), "{}: {output}", refused.status);
     ensure!(output.contains(remedy), "{}: {output}", refused.status);
     mixed.cluster.passed();
