@@ -1,8 +1,9 @@
-//! Stored form of an object: canonical JSON, and the offset at which the state machine writes the revision.
+//! Stored form of an object: canonical JSON, and the offset at which the Raft state machine inserts the revision, which
+//! is the object's `resourceVersion`. A *record* is the store's entry for one object: its bytes and that offset.
 //!
-//! Canonical means: keys sorted bytewise at every depth, no white space, neither `apiVersion` nor `kind` (the key
-//! implies them), and `metadata.resourceVersion` as an empty string whose offset is recorded. The offset is taken while
-//! writing, never by searching the text, so user data cannot be mistaken for it.
+//! Canonical means: keys sorted bytewise at every depth, no white space, neither `apiVersion` nor `kind` (the object's
+//! key in the store implies them), and `metadata.resourceVersion` as an empty string whose offset is recorded. The
+//! offset is taken while writing, never by searching the text, so user data cannot be mistaken for that field.
 //!
 //! Custom resources keep `apiVersion`, as the first field, because their storage version can change.
 
@@ -63,7 +64,7 @@ pub fn encode_custom(object: &Value) -> Canonical {
 
     let head = custom_head(version);
     let added = u32::try_from(head.len() - 1).expect("a request body is limited to a few MiB");
-    // There is always `metadata`, so a comma is right.
+    // The object always has `metadata`, so a field follows the comma that ends `head`.
     let bytes = [&head, bytes.get(1..).unwrap_or_default()].concat();
     Canonical { bytes: bytes.into(), splice_at: splice_at + added }
 }
@@ -76,7 +77,7 @@ pub fn encode_unread(object: &Value) -> Canonical {
     let Some(version) = object.get("apiVersion").and_then(Value::as_str) else { return Canonical { bytes, splice_at } };
 
     let mut out = bytes.strip_suffix(b"}").unwrap_or_default().to_vec();
-    // There is always `metadata`, so a comma is right.
+    // The object always has `metadata`, so a field precedes this comma.
     out.extend_from_slice(br#","apiVersion":"#);
     write_scalar(&mut out, &version);
     out.push(b'}');
@@ -267,7 +268,7 @@ mod tests {
 
     use super::*;
 
-    /// The stored form is sorted, has no type, and an empty revision in its sorted place.
+    /// The stored form has sorted keys, no `apiVersion` or `kind`, and an empty `resourceVersion` in its sorted place.
     #[test]
     fn form_is_fixed() {
         let object = json!({"kind": "Pod", "apiVersion": "v1", "spec": {"b": [1, {"z": 1, "a": null}], "a": "é\n"},

@@ -29,8 +29,8 @@ pub fn is_true(object: &Value, kind: &str) -> bool {
     get(object, kind).is_some_and(|condition| field::text(condition, &["status"]) == Some("True"))
 }
 
-/// Sets `condition` as Kubernetes does: its `lastTransitionTime` counts only if its status is new. Returns whether
-/// status, reason or message changed.
+/// Sets `condition` as Kubernetes does: its `lastTransitionTime` is used only if its status differs from the existing
+/// one. Returns whether status, reason or message changed.
 ///
 /// Other fields that `condition` does not mention, such as the time of a heartbeat, keep their values.
 pub fn set(object: &mut Value, mut condition: Value) -> bool {

@@ -92,13 +92,13 @@ pub const REASONS_OF_NODES: [&str; 47] = [
     "DiskAlmostFull",
 ];
 
-/// Reasons of the Events that a replica derives from the heartbeats of a Node.
+/// Reasons of the Events that a control-plane replica derives from the heartbeats of a Node.
 pub const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 pub const DUPLICATE_NODE: &str = "DuplicateNode";
 
 impl PendingEvent {
-    /// Converts a warning about a Node that a replica has sent to the leader. Its namespace is empty. Returns `None`
-    /// for an unknown reason.
+    /// Converts a warning about a Node that a control-plane replica has sent to the Raft leader. The warning arrives as
+    /// a `PodEvent` with an empty namespace. Returns `None` for an unknown reason.
     #[must_use]
     pub fn about_node(event: &PodEvent) -> Option<Self> {
         let PodEvent { message, name, namespace, reason, uid, .. } = event;
@@ -260,7 +260,8 @@ impl Recorder {
 
     fn refill(&mut self, now_ms: u64) {
         let earned = now_ms.saturating_sub(self.counted_ms.unwrap_or(now_ms)).saturating_mul(BYTES_PER_SECOND) / 1_000;
-        // Time that was too short to earn a byte is counted next time.
+        // If too little time has passed to add one byte to the bucket, `counted_ms` stays, so that this time is not
+        // lost.
         if earned > 0 || self.counted_ms.is_none() {
             self.counted_ms = Some(now_ms);
             let burst = i64::try_from(BURST_BYTES).unwrap_or(i64::MAX);
@@ -276,8 +277,8 @@ impl Recorder {
         }
 
         let now = Timestamp(wall_ms).rfc3339();
-        // As in Kubernetes, names end with the time in nanoseconds: kubectl shows Events of one second in their order.
-        // The random part keeps the names of two recorders apart.
+        // As in Kubernetes, names end with the time in nanoseconds, so that kubectl shows the Events of one second in
+        // order. The random part keeps the names of two recorders apart.
         let part_of_ms = u64::try_from(draw() % 1_000_000).unwrap_or(0);
         self.named_ns = self.named_ns.max(wall_ms.saturating_mul(1_000_000).saturating_add(part_of_ms));
 
@@ -472,7 +473,8 @@ mod tests {
         }
     }
 
-    /// Events beyond the budget are delayed, one transaction stays small, and Events beyond the limit are dropped and counted.
+    /// Events beyond the rate limit are delayed, each transaction stays small, and Events that do not fit into the
+    /// queue are dropped and counted.
     #[test]
     fn too_many_events_are_delayed_and_then_dropped() {
         let mut recorder = Recorder::new("c");

@@ -1,8 +1,7 @@
 //! Reads parts of stored JSON without building a document.
 //!
 //! The input is canonical JSON as this crate writes it: it has no white space, and it is not validated again. Other
-//! input gives
-//! `None` or meaningless parts, but never a panic.
+//! input gives `None` or meaningless parts, but never a panic.
 
 use std::borrow::Cow;
 
@@ -269,7 +268,8 @@ mod tests {
 
     use super::*;
 
-    /// Quotes, backslashes and brackets are at every offset within the bytes that are read at once.
+    /// The scanner agrees with a full parser, wherever quotes, backslashes and brackets fall within a block of bytes
+    /// that is read at once.
     #[test]
     fn parts_are_those_that_a_parser_finds() {
         for padding in 0..70 {

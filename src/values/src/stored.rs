@@ -9,7 +9,7 @@ use crate::canonical::{self, Canonical};
 use crate::field;
 use crate::timestamp::Timestamp;
 
-/// How long an Event is kept, in cluster time.
+/// How long an Event is kept, measured by the replicated clock of the control plane and not by a wall clock.
 const EVENT_TTL_MS: u64 = 3_600_000;
 /// A CertificateSigningRequest is deleted this long after its last change: sooner if it was approved or denied, later
 /// if it is pending.
@@ -44,7 +44,7 @@ pub fn put_encoded(key: &Key, object: &Value, encoded: Canonical, sealed: Bytes)
     Put { key: key.bytes().clone(), value: encoded.bytes, splice_at: encoded.splice_at, sealed, ttl_ms, tags }
 }
 
-/// The index tag of Pods bound to `node`: an agent watches its own Pods by it.
+/// The tag, or secondary index value, of the Pods bound to `node`. An agent watches its own Pods by this tag.
 #[must_use]
 pub fn node_tag(node: &str) -> Bytes {
     Bytes::from(format!("n={node}"))

@@ -211,7 +211,8 @@ impl Volume {
 
         let own = &claim.reference;
         let is_reserved = *name == own.name && *namespace == own.namespace && (uid.is_empty() || *uid == own.uid);
-        // A reserved directory grows with its claim, and its data would be deleted if the claim got another volume.
+        // A reserved volume that is a directory on a node suits even if it is too small: it grows with its claim, and
+        // its data would be deleted if the claim got another volume.
         is_reserved && (fits || self.driver == LOCAL_VOLUMES)
     }
 
@@ -293,7 +294,8 @@ pub fn bytes(object: &Value, path: &[&str]) -> Option<i64> {
     Quantity::from_value(field::get(object, path)?).ok().map(Quantity::value)
 }
 
-/// The class of a claim or volume. A claim without one gets the default class; one with the empty text does not.
+/// The StorageClass name of a claim or volume. A claim without a name gets the default class; a claim whose class name
+/// is the empty string does not.
 #[must_use]
 pub fn class_name(object: &Value) -> Option<&str> {
     annotation(object, CLASS_ANNOTATION).or_else(|| field::text(object, &["spec", "storageClassName"]))
@@ -348,8 +350,8 @@ pub fn name_in_use(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
 
-/// Annotation of a volume of [`LOCAL_VOLUMES`]: its directory was created, and is never created again. The value is a mark
-/// that the agent has chosen.
+/// Annotation of a volume of [`LOCAL_VOLUMES`]: its directory was created, and is never created again. The value is a
+/// random name by which the agent identifies its attempt to create the directory.
 pub const CREATED: &str = "volumes.quilt.sh/created";
 
 /// Annotation of a volume: the provisioner that created it and will delete it.
@@ -358,12 +360,14 @@ pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// Annotation of a volume of [`LOCAL_VOLUMES`] or its class: with `false` its data is deleted with its claim, at once.
 pub const KEEP_DELETED: &str = "volumes.quilt.sh/keep-deleted";
 
-/// Annotation of a volume that predates the last restore of the cluster: the last epoch in which its deletion was
-/// reviewed. Each restore begins a new epoch.
+/// Annotation of a volume that predates the last restore of the control plane from a backup: the last epoch in which a
+/// controller checked whether the restored state would delete the volume. An *epoch* is the period from one restore to
+/// the next.
 pub const REVIEWED_IN_EPOCH: &str = "volumes.quilt.sh/reviewed-in-epoch";
 
-/// Whether a volume comes from a restored state and must not be deleted yet, because that state may predate the undo of
-/// a deletion. An epoch is identified by the revision at which it begins.
+/// Whether a volume comes from a restored backup, has not been checked since, and so must not be deleted yet: the
+/// backup may show the volume as due for deletion although a user undid that deletion later. `epoch` is the revision at
+/// which the current epoch began.
 #[must_use]
 pub fn awaits_review(volume: &Value, create_revision: u64, epoch: u64) -> bool {
     create_revision < epoch && annotation(volume, REVIEWED_IN_EPOCH).and_then(|text| text.parse().ok()) != Some(epoch)

@@ -15,7 +15,7 @@ pub const ARCH: &str = "kubernetes.io/arch";
 pub const NAME: &str = "quilt.sh/name";
 /// Node and Pod: the labels exactly as sent, valid in Kubernetes or not, as JSON.
 pub const LABELS: &str = "quilt.sh/labels";
-/// Node: the facts of its allocation that no Node field holds, as JSON.
+/// Node: the network settings that were allocated to it and that no Node field holds, as JSON.
 pub const ALLOCATION: &str = "quilt.sh/allocation";
 /// Node: the version of its agent.
 pub const AGENT_VERSION: &str = "quilt.sh/agent-version";

@@ -54,8 +54,9 @@ pub fn parse_unique(body: &[u8]) -> Result<Value, DecodeError> {
     parse_within(body, Duplicates::Refuse, BODY_LIMITS).map(|parsed| parsed.value)
 }
 
-/// Parses text that may be as large and as deep as a stored object. The caller limits its [`super::parsed_bytes`]. That
-/// estimate holds because [`RESERVED_KEY`] is an ordinary key here.
+/// Parses text that may be as large and as deep as a stored object. The caller limits the memory that the result takes,
+/// as estimated by [`super::parsed_bytes`]. That estimate is valid because [`RESERVED_KEY`] is an ordinary key here:
+/// its string is not expanded into further values.
 pub fn parse_large(text: &[u8]) -> Result<Value, DecodeError> {
     parse_within(text, Duplicates::Report, STORED_LIMITS).map(|parsed| parsed.value)
 }

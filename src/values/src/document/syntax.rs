@@ -132,8 +132,8 @@ mod tests {
         assert!(latin.ends_with("line 2, column 7: invalid UTF-8: save the file as UTF-8"), "{latin}");
     }
 
-    /// Where a duplicate key is only reported, the last value counts. Equal keys of different objects are no
-    /// duplicates.
+    /// A duplicate key is an error only if the caller asks for unique keys; otherwise its last value wins. Equal keys
+    /// of different objects are not duplicates.
     #[test]
     fn duplicates_are_refused_only_on_request() {
         let parsed = parse(br#"{"a": 1, "a": 2}"#).expect("accepted");

@@ -13,7 +13,7 @@ fn language(line: &str) -> Option<&str> {
 /// line numbers stay the same.
 pub(super) fn content(text: &str) -> Option<String> {
     let fences: Vec<&str> = text.lines().filter_map(language).collect();
-    // A single fence without a language ends the manifest.
+    // If the only fence names no language, it is taken for a closing fence: the manifest is the text before it.
     let mut is_open = match fences.as_slice() {
         [] => return None,
         [only] => only.is_empty(),

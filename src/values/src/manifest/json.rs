@@ -38,7 +38,7 @@ pub(super) fn documents(text: &str) -> Result<Option<Vec<YamlDocument>>, Manifes
             return Err(ManifestError::TooManyValues);
         }
 
-        // Each piece may repeat text by aliases.
+        // YAML aliases can expand each piece, so the parsed sizes of all pieces are added up.
         bytes += found.iter().map(|document| crate::field::size(&document.parsed.value)).sum::<usize>();
         if bytes > 2 * BYTES_MAX {
             return Err(ManifestError::TooLarge { bytes });

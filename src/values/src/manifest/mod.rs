@@ -85,7 +85,8 @@ pub fn read(text: &str) -> Result<Vec<Document>, ManifestError> {
 
     let found = match parse(text) {
         Ok(found) => found,
-        // A fence is never valid YAML, except in indented text.
+        // A Markdown code fence is valid YAML only inside an indented block of text, so look for one only after an
+        // error.
         Err(error) => match fence::content(text) {
             Some(content) => parse(&content)?,
             None => return Err(find_stray_line(text, &error).unwrap_or(error)),

@@ -107,8 +107,7 @@ fn is_printable(letter: char) -> bool {
 }
 
 /// Whether text can be written as a block scalar (`|`). Parsers disagree about white space at the ends of a block, and
-/// editors and
-/// shells remove it.
+/// editors and shells remove such white space.
 fn is_block(text: &str) -> bool {
     text.contains('\n')
         && !text.starts_with(char::is_whitespace)

@@ -1,6 +1,5 @@
 //! Resolves what a Pod takes from other objects: variables and files from ConfigMaps and Secrets, registry logins, the
-//! volumes of its claims,
-//! and the handler of its RuntimeClass.
+//! volumes of its PersistentVolumeClaims, and the handler of its RuntimeClass.
 //!
 //! A small Pod can refer to a large object many times. So contents are shared and never copied, and a Pod whose references
 //! add up to more than a limit fails with [`TooLarge`].
@@ -181,7 +180,8 @@ pub fn find_claim(
         return None;
     }
 
-    // A claim can name any volume, also one with the data of another namespace.
+    // A claim can name any volume, even one with the data of another namespace, so the volume must refer back to the
+    // claim.
     let bound = find(Referred::Volume, text_or_empty(&claim, &["spec", "volumeName"]))?;
     (field(&bound, &["spec", "claimRef", "uid"]) == field(&claim, &["metadata", "uid"])).then_some([claim, bound])
 }
@@ -326,7 +326,8 @@ mod tests {
 
     use super::*;
 
-    /// Each way to name one large key many times ends at the limit, and shares the content until then.
+    /// However a Pod refers to one large key many times, its references count against the size limit. Below the limit,
+    /// they share one copy of the content.
     #[test]
     fn references_are_counted_and_not_copied() {
         let large = Source::new("configmaps", json!({"data": {"k": "x".repeat(1 << 20)}}));

@@ -1,5 +1,6 @@
 //! [`Summary`]: the few fields of a stored object that controllers, scheduler and indexes keep in memory, read without
-//! building a document. All readers of the same version of a Pod or a Node share one summary (decision 50).
+//! building a document. All readers of the same version of a Pod or a Node share one summary, which they find in a
+//! process-wide table. See `docs/decisions/0050-one-summary.md`.
 
 mod node;
 mod pod;
