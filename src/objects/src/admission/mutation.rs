@@ -55,8 +55,8 @@ impl Mutation {
     }
 }
 
-/// Refuses a mutated object that is larger than a request body. Each of many mutations and webhooks could otherwise add
-/// that much.
+/// Refuses a mutated object that is larger than the limit for a request body. Without this check, each of many
+/// mutations and webhooks could grow the object by that limit again.
 pub(super) fn check_size(object: &Value) -> Result<(), String> {
     if field::size(object) > document::MAX_BODY_BYTES {
         return Err(format!("the changed object exceeds {} bytes", document::MAX_BODY_BYTES));

@@ -1,7 +1,8 @@
 //! Pod Security admission: decides which Pods a namespace accepts, by the Pod Security Standards that its labels
 //! select.
 //!
-//! The *floor* is a level that the operator enforces in all clusters of a tenant. No label can go below it.
+//! The *floor* is the Pod Security level that the operator of the control plane enforces in all clusters of a tenant.
+//! No label can go below it. The *host* is the caller of the admission chain, which provides the cluster's state.
 
 mod checks;
 mod policy;
@@ -57,7 +58,8 @@ fn is_volume_cleaner(pod: &Value) -> bool {
 }
 
 fn check_pod<H: Host>(host: &H, request: &Request<'_>, floor: Standard, pod: &Value) -> Result<(), H::Error> {
-    // Other changes pass, so that a Pod from before the label can be labelled, resized and deleted.
+    // An update that changes nothing about what runs is accepted, so that a Pod that is older than its namespace's
+    // `enforce` label can still be labelled, resized and deleted.
     if request.old.is_some_and(|old| what_runs(old).eq(what_runs(pod))) {
         return Ok(());
     }
@@ -130,8 +132,8 @@ fn describe_stricter(label: Standard, floor: Standard, pod: &Value) -> Option<St
     }
 }
 
-/// Refuses a PersistentVolume with a new path of the node, unless the floor is `privileged`. A claim for it would give
-/// a Pod the same access as `hostPath`.
+/// Refuses a PersistentVolume that newly refers to a path on a node, unless the floor is `privileged`. A claim for such
+/// a volume would give a Pod the same access as `hostPath`.
 fn check_volume(request: &Request<'_>, floor: Standard, volume: &Value) -> Result<(), Status> {
     let is_new = |source: &&str| {
         let path = field::get(volume, &["spec", source, "path"]);

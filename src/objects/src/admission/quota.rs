@@ -1,6 +1,5 @@
 //! ResourceQuotas. A quota is charged in the transaction that writes an object, and a controller recounts its usage
-//! after
-//! deletions.
+//! after deletions.
 //!
 //! The limits that are enforced are those in `status.hard`, which the controller sets once it has counted the usage.
 
@@ -22,8 +21,9 @@ const USED: [&str; 2] = ["status", "used"];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     Nothing,
-    /// The transaction has to write the quota too. Its usage has grown, or has not been counted yet: then the write keeps
-    /// the controller from storing a count without the object.
+    /// The transaction has to write the quota too, because the quota's usage has grown or has not been counted yet. In
+    /// the second case, the write changes the quota's revision, so that the controller cannot store a count that misses
+    /// the object.
     Write,
 }
 
@@ -251,7 +251,8 @@ mod tests {
         assert_eq!(charge(&mut quota, PODS, None, &pod("a", &json!({})), NOW), Err(refusal.to_owned()));
     }
 
-    /// A changed object is charged for what it uses in addition, and never refunded: that is up to the controller.
+    /// A changed object is charged for what it uses in addition. If it uses less, the quota stays as it is until the
+    /// controller recounts.
     #[test]
     fn changes_are_charged_by_their_difference() {
         let services = Resource::new("", "services");

@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::Resource;
 use super::chain::{Host, Part, Request};
 
-/// Refuses a resize if the node's agent does not declare the feature. That holds even before the containers run, since
-/// the agent would keep the first amounts.
+/// Refuses a resize if the node's agent does not list in-place resizing in `status.declaredFeatures`. That applies even
+/// before the containers run, since the agent would keep using the Pod's original requests and limits.
 pub(super) fn check_node<H: Host>(host: &H, request: &Request<'_>, pod: &Value) -> Result<(), H::Error> {
     let name = field::text_or_empty(pod, &["spec", "nodeName"]);
     if request.part != Part::Resize || name.is_empty() || request.old.is_some_and(|old| old["spec"] == pod["spec"]) {

@@ -37,7 +37,8 @@ impl Changes {
 impl Type<'_> {
     pub(super) fn compare(self, old: Option<&Value>, new: Option<&Value>) -> Changes {
         let mut changes = Changes::default();
-        // Stopping early is safe: the result of a request that has exceeded its allowance is neither stored nor sent.
+        // Stopping early is safe: the result of a request that has exceeded its limit of memory or CPU time is neither
+        // stored nor sent.
         if old == new || allowance::charge_step().is_err() {
             return changes;
         }
@@ -100,8 +101,8 @@ impl Type<'_> {
             changes.put(|| Step::Field(key.clone()), member.compare(before, after));
         }
 
-        // Go always writes times, so a time that is absent counts as added or removed with its struct, such as a
-        // condition.
+        // Go serializes a time field even if it is unset. So when a struct, such as a condition, is added or removed,
+        // its absent time fields count as added or removed too.
         if let (Some(only), None) | (None, Some(only)) = (old, new) {
             for time in self.implied_times().filter(|time| !only.contains_key(*time)) {
                 let fields = if old.is_none() { &mut changes.set } else { &mut changes.removed };

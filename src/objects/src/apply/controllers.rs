@@ -1,8 +1,9 @@
 //! Records in `metadata.managedFields` which fields the controllers of the control plane own.
 //!
-//! Controllers write often, and records take up a third of an object. So the objects that they create have no records:
-//! their owner is known. In other objects controllers own the status, and its record changes only when fields are added
-//! to the status or removed.
+//! A *record* is one field manager's entry in `managedFields`. Controllers write often, and records take up a third of
+//! an object. So the objects that controllers create have no records: it is known that the controllers own their
+//! fields. In other objects controllers own the status, and the record for the status changes only when fields are
+//! added to the status or removed.
 
 use quilt_values::field;
 use serde_json::Value;

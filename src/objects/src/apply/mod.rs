@@ -2,9 +2,9 @@
 //!
 //! A *manager* is a named writer, and its *record* is its entry in `metadata.managedFields`, which lists the fields
 //! that it owns. An apply merges a manager's configuration into the object, removes the fields that the manager applied
-//! before and no
-//! longer does, and is refused if it would change fields of other managers, unless forced. Any other write makes its manager
-//! the owner of what it changes. The type declares whether a list, map or object is owned as a whole or in parts.
+//! before and no longer does, and is refused if it would change fields of other managers, unless forced. Any other
+//! write makes its manager the owner of what it changes. The type declares whether a list, map or object is owned as a
+//! whole or in parts.
 //!
 //! Objects written before ownership was recorded have no records, and get none until the first server-side apply.
 

@@ -5,9 +5,8 @@ use serde_json::Value;
 use super::fields::FieldSet;
 use super::managers::{Managers, Operation, Record};
 
-/// Changes the `managedFields` of `own` as they have changed from `old` to `new`. Returns the fields that managers have
-/// begun to apply.
-/// Malformed records count as none.
+/// Changes the `managedFields` of `own` as they have changed from `old` to `new`. Returns the fields that field
+/// managers have begun to apply. Malformed `managedFields` count as empty.
 pub fn replay_owners(own: &mut Value, old: &Value, new: &Value) -> FieldSet {
     let [mut managers, before, after] = [&*own, old, new].map(|object| Managers::read(object).unwrap_or_default());
 

@@ -31,7 +31,8 @@ pub(super) fn prepare(kind: &Kind, live: &Value, applied: &Value, writer: &Manag
     let ty = Type::root(kind.node());
     let kept = ty.owned(applied);
     for Record { manager, fields, .. } in &mut managers.records {
-        // Other appliers, and autoscalers, still want their fields.
+        // Managers that apply (except kubectl) or that write through a subresource, as autoscalers do, keep their
+        // fields.
         if manager.subresource.is_empty() && (manager.operation == Operation::Update || is_kubectl(manager)) {
             release(ty, fields, &last.fields, Some(&kept));
         }

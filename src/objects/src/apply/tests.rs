@@ -114,7 +114,7 @@ fn conflicts_name_manager_and_field() {
     assert_eq!(left["f:spec"]["f:containers"]["k:{\"name\":\"a\"}"], json!({".": {}, "f:name": {}}));
 }
 
-/// Atomic lists change as a whole, sets value by value, maps key by key.
+/// An atomic list is replaced as a whole, a set merges value by value, and a map merges key by key.
 #[test]
 fn each_topology_merges_differently() {
     let object = |metadata: Value, spec: Value| json!({"metadata": metadata, "spec": spec});
@@ -213,7 +213,7 @@ fn malformed_applies_are_refused() {
     assert_eq!(refuse(pod(&json!({"containers": [{"name": "1"}, {"name": "1"}]})), "me"), 400);
 }
 
-/// The number of records is limited however many managers write.
+/// The number of entries in `managedFields` is limited however many managers write.
 #[test]
 fn records_are_bounded() {
     let mut live = json!({"metadata": {"name": "p", "labels": {"a": "b"}}, "spec": {}});

@@ -1,5 +1,5 @@
-//! The API versions of one kind, as server-side apply needs them. A field manager's record names its fields as they are
-//! called in the version that the manager used.
+//! The API versions of one kind, as server-side apply needs them. A field manager's entry in `managedFields` names its
+//! fields as they are called in the version that the manager used.
 
 use std::borrow::Cow;
 

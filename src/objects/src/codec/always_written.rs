@@ -1,8 +1,8 @@
 //! Fields that Kubernetes always writes, even if they are zero: typed clients fail on objects without them.
 //!
-//! Go omits a zero value only if the field is a pointer or has `omitempty`; the kinds table records both. Objects are
-//! stored with these fields. Objects that earlier releases stored may lack them: parsing adds the fields, and
-//! [`Missing`] finds the objects that must be parsed instead of being served as stored.
+//! Go omits a zero value only if the field is a pointer or has `omitempty`; the generated table of built-in kinds
+//! records both. Objects are stored with the always-written fields. Objects that earlier releases stored may lack them:
+//! parsing adds the fields, and [`Missing`] finds the objects that must be parsed instead of being served as stored.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -145,8 +145,9 @@ impl Missing {
 
     /// Whether `stored` has to be parsed and completed before it is served.
     ///
-    /// A quoted key cannot occur within a string, where quotes are escaped. It can occur elsewhere in the object, which
-    /// hides that the field is missing. The object is then served without it, as by earlier releases.
+    /// This is a substring search for each key with its quotes. It cannot match within a string, where quotes are
+    /// escaped. It can match a key of the same name elsewhere in the object, which hides that the field is missing. The
+    /// object is then served without the field, as by earlier releases.
     #[must_use]
     pub fn is_in(&self, stored: &[u8]) -> bool {
         // Searches from the end: keys are sorted, so `status`, which has most of these fields, comes last.
@@ -221,7 +222,8 @@ mod tests {
         }
     }
 
-    /// An old record is found, a complete one is served as it is, and most kinds are not searched at all.
+    /// An object that an earlier release stored is found, a complete one is served as it is, and most kinds are not
+    /// searched at all.
     #[test]
     fn old_records_are_found() {
         let sets = kind("apps", "v1", "StatefulSet");

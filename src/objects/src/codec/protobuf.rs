@@ -1,4 +1,5 @@
-//! Transcodes JSON of built-in kinds to protobuf in one pass, by the kinds table. [`crate::codec::decode`] reads protobuf.
+//! Transcodes JSON of built-in kinds to protobuf in one pass, with the field numbers from the generated table of those
+//! kinds. [`crate::codec::decode`] reads protobuf.
 //!
 //! A field is written if the JSON has it, zero or not, so pointers in Go are set exactly as they would be by the JSON.
 //! Fields come in the order of their names. An embedded message is written once for each of its fields, and decoders
@@ -173,7 +174,8 @@ impl<'a> Transcoder<'a> {
         while self.json.has_next(b'}')? {
             let name = self.json.name()?.bytes()?;
             let is_named = |field: &&Field| {
-                // Most names of the same length differ in their last byte, which saves a call.
+                // Most names of the same length differ in their last byte, so comparing that byte first usually saves a
+                // full comparison.
                 let own = field.name.as_bytes();
                 own.len() == name.len() && own.last() == name.last() && own == &*name
             };

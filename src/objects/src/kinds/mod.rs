@@ -1,6 +1,7 @@
 //! [`Kind`]: one served resource of one group and version, with all that routing, discovery and storage need.
 //!
-//! Built-in kinds come from the kinds table, custom ones are built at run time. The code paths are the same.
+//! Built-in kinds come from the *kinds table*, a checked-in text that describes them and their types. Custom kinds are
+//! built at run time. The code paths are the same.
 
 pub mod crd;
 pub(crate) mod pod_spec;

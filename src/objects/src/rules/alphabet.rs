@@ -1,10 +1,9 @@
 //! [`Alphabet`] keeps the automata of patterns with Unicode classes small.
 //!
-//! An automaton over bytes needs hundreds of states for `\pL`, and has a copy of them for each repetition of `\pL{1,255}`.
-//! But a pattern distinguishes only a few sets of characters. So each set is replaced by one *representative*
-//! character, in
-//! the pattern and in the text. A representative has the same length in UTF-8, so that the positions of matches stay
-//! the same.
+//! An automaton over bytes needs hundreds of states for `\pL`, and has a copy of them for each repetition of
+//! `\pL{1,255}`. But a pattern distinguishes only a few sets of characters. So each set is replaced by one
+//! *representative* character, in the pattern and in the text. A representative has the same length in UTF-8, so that
+//! the positions of matches stay the same.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

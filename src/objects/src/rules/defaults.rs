@@ -1,8 +1,7 @@
 //! Declarative defaults: the values that Kubernetes' types declare for absent fields.
 //!
 //! Defaults that depend on other fields are in `hooks`, by kind. Some defaults appear only in Kubernetes' OpenAPI
-//! documents.
-//! They are artefacts of the generator of these documents, and are not set.
+//! documents. They are artefacts of the generator of these documents, and are not set.
 
 use serde_json::Value;
 

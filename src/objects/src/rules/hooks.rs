@@ -1,6 +1,5 @@
 //! The hooks of each kind: functions for its computed defaults, for the fields that create and update reset, and for
-//! extra
-//! validation. The handlers of requests look the hooks up with [`of`], and never compare kinds themselves.
+//! extra validation. The handlers of requests look the hooks up with [`of`], and never compare kinds themselves.
 
 mod api_access;
 mod apps;

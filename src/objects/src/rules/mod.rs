@@ -1,8 +1,7 @@
 //! Defaults and validation of objects.
 //!
-//! Built-in kinds get theirs from tables and from the functions in [`hooks`]. Custom kinds get theirs from the schema
-//! and
-//! the CEL rules of their CustomResourceDefinition.
+//! Built-in kinds get their defaults and validation from tables and from the functions in [`hooks`]. Custom kinds get
+//! them from the schema and the CEL rules of their CustomResourceDefinition.
 
 mod alphabet;
 pub mod cel;

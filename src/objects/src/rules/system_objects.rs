@@ -11,7 +11,7 @@ use quilt_values::field;
 use quilt_values::well_known::{DEFAULT_CLASS, LOCAL_VOLUMES};
 use serde_json::{Value, json};
 
-/// Port of the API on the replicas.
+/// Port of the API on the control-plane replicas.
 pub const API_PORT: u16 = 6443;
 
 /// Namespaces that the control plane needs: they cannot be deleted.
@@ -98,7 +98,7 @@ pub struct SystemObject {
     pub name: &'static str,
     /// Everything except the name, the namespace, the uid and the time of creation.
     pub content: Value,
-    /// Whether the object is created only once the cluster has the feature `UpstreamObjects`.
+    /// Whether the object is created only once all control-plane replicas support the feature `UpstreamObjects`.
     pub needs_feature: bool,
     /// Fragments of JSON that a stored role or binding contains if nothing is missing in it.
     marks: Vec<String>,
@@ -145,7 +145,7 @@ impl SystemObject {
             fields.map(|(field, value)| format!("\"{field}\":{value}")).collect::<Vec<_>>()
         };
 
-        // The rules of an aggregated role come from other roles, so they are no mark of its own.
+        // The rules of an aggregated role come from other roles, so they are left out of `marks`.
         let except: &[&str] =
             if content.get("aggregationRule").is_some() { &["metadata", "rules"] } else { &["metadata"] };
         let marks = match group {

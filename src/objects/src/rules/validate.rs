@@ -4,8 +4,8 @@
 //! objects that arrive here are decoded and have their defaults, so types are correct and enums are set.
 //!
 //! In this module and below, `at` is the path of the checked field, and a *detail* is the explanation in an error. A
-//! *level*
-//! is a feature level of the cluster, which decides the set of [`Rules`] that applies.
+//! *level* is a feature level: a replicated number that enables new behaviour only once all control-plane replicas
+//! support it. The level decides which set of [`Rules`] applies.
 
 mod admission_expressions;
 mod apps;

@@ -125,7 +125,7 @@ pub fn resources(list: &Value) -> Value {
         let scope = if field::flag(entry, &["namespaced"]) { "Namespaced" } else { "Cluster" };
 
         if let Some((parent, name)) = text("name").split_once('/') {
-            // Adapters of metrics list subresources without their resource.
+            // Metrics adapters list subresources without their parent resource.
             let parent = all.entry(parent).or_insert_with(|| {
                 json!({"resource": parent, "scope": scope, "singularResource": "", "verbs": null,
                     "responseKind": {"group": "", "version": "", "kind": ""}})

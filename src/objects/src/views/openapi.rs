@@ -1,5 +1,5 @@
-//! OpenAPI documents, generated from the kinds table and from the schemas of custom kinds. In OpenAPI v3, each API
-//! group and version has its own document; in v2, one document describes everything.
+//! OpenAPI documents, generated from the table of built-in kinds and from the schemas of custom kinds. In OpenAPI v3,
+//! each API group and version has its own document; in v2, one document describes everything.
 //!
 //! kubectl uses them to apply, validate and explain objects. A document consists of parts, so that a change of a custom
 //! kind affects only its own part. The first part has the built-in kinds, or the definitions that all custom kinds
@@ -210,8 +210,7 @@ fn write_definitions(names: &[String], format: Format, describe: &Describe<'_>, 
 }
 
 /// Builds the index with the URL of each v3 document. URLs contain the hash of the document, so that clients can cache
-/// documents
-/// forever. `prefix` is the path of the cluster, empty for the root.
+/// documents forever. `prefix` is the URL path under which the cluster is served, empty for the root.
 #[must_use]
 pub fn index<'a>(prefix: &str, documents: impl IntoIterator<Item = (&'a str, &'a str, &'a str)>) -> Value {
     let mut paths = Map::new();

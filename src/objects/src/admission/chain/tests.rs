@@ -202,7 +202,8 @@ fn a_reviewer_cannot_take_the_reserved_keys_from_the_pod_of_a_controller() {
     }
 }
 
-/// An answer holds for one exact object only, and a request whose object keeps changing gives up after 16 rounds.
+/// A reviewer's answer is valid only for the exact object that it was asked about. A request whose object keeps
+/// changing fails after the reviewer was asked 16 times.
 #[test]
 fn a_changed_object_is_reviewed_again() {
     let reviews = Reviews::new(Some(Arc::new(Answers(|_| Ok(None)))));

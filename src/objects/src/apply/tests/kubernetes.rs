@@ -1,6 +1,6 @@
 //! Tests that server-side apply behaves as clients know it from Kubernetes: owners of new objects, the switch from
-//! client-side to server-side apply, duplicate keys, zero
-//! values, versions and subresources.
+//! client-side to server-side apply, duplicate keys, zero values, versions and subresources. A *record* is one field
+//! manager's entry in `metadata.managedFields`.
 
 use quilt_values::well_known::LAST_APPLIED;
 use serde_json::{Value, json};
@@ -276,8 +276,8 @@ fn controllers_own_status_and_dependents() {
     );
 }
 
-/// `managedFields` names the list of a Workload's slots but not each slot, since the largest Workload would otherwise
-/// not fit into one object. Stored records that name each slot are replaced.
+/// A Workload has one *slot* for each of its replicas. `managedFields` names the list of slots but not each slot, since
+/// the largest Workload would otherwise not fit into one object. Stored records that name each slot are replaced.
 #[test]
 fn records_do_not_grow_with_the_slots_of_a_workload() {
     let workloads = registry().stored("quilt.sh", "workloads").expect("a kind");

@@ -71,7 +71,7 @@ impl<'a> Evaluation<'a> {
         match &node.kind {
             NodeKind::Literal(literal) => {
                 // A literal is free in Kubernetes. It is charged here, so that even an expression with nothing but
-                // literals reaches the limit.
+                // literals cannot run without limit.
                 self.meter.work(1)?;
                 Ok(value_of(literal))
             }

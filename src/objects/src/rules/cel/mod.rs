@@ -3,8 +3,7 @@
 //! Users write both the expressions and the values, so the cost of an evaluation has to be limited. An expression goes
 //! through [`parser`] → [`checker`] → [`evaluation`], and every step of the evaluation is charged to a [`meter`].
 //! [`estimate`] calculates in advance what a program may cost. [`Expression`] offers all these steps over JSON values
-//! to
-//! other crates.
+//! to other crates.
 
 mod authorizer;
 mod calls;

@@ -351,7 +351,8 @@ impl Parser<'_> {
                 self.advance()?;
                 node(at, ExprKind::Map(self.entries(Self::expression)?))
             }
-            // A leading dot makes a name absolute. It has no effect, because there are no containers.
+            // A leading dot makes a name absolute. It has no effect, because this implementation has no namespaces for
+            // names (which CEL calls containers).
             Token::Mark(".") => {
                 self.advance()?;
                 self.name()

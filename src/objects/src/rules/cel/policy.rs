@@ -122,7 +122,7 @@ impl Environment {
         let types = [
             ("object", Type::Dyn),
             ("oldObject", Type::Dyn),
-            // No expression can name an empty variable.
+            // Without parameters, this variable gets the empty name, which no expression can refer to.
             (if has_params { "params" } else { "" }, Type::Dyn),
             ("request", request),
             ("namespaceObject", namespace),
@@ -198,7 +198,8 @@ pub struct Evaluator<'a> {
     environment: &'a Environment,
     inputs: Inputs<'a>,
     evaluation: Evaluation<'a>,
-    /// Whether each variable has its value yet. It gets it when the first expression that names it is evaluated.
+    /// Whether each variable has its value yet. A variable is computed when the first expression that names it is
+    /// evaluated.
     is_known: Vec<bool>,
     /// The remaining budget. `None` once the budget is exceeded.
     left: Option<u64>,

@@ -20,7 +20,8 @@ const COPIED_BYTES_MAX: usize = 8 << 20;
 const NAMES_WEIGHT: usize = 16;
 
 /// Whether the objects of this `CustomResourceDefinition` are served. Clients can write the condition `Established`, so
-/// it is ignored for a definition that names the storage of the control plane's own records or of a built-in kind.
+/// the condition is ignored if the definition's objects would be stored under the same keys as the control plane's
+/// internal data or a built-in kind.
 #[must_use]
 pub fn is_established(definition: &Value) -> bool {
     let group = field::text_or_empty(definition, &["spec", "group"]);

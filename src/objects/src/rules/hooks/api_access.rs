@@ -1,6 +1,5 @@
 //! Gives a new Pod the image pull secrets of its service account, and the *API access volume*: a projected volume with
-//! a
-//! token, the cluster's CA and the namespace. Kubernetes clients look for these files at [`API_ACCESS_PATH`].
+//! a token, the cluster's CA and the namespace. Kubernetes clients look for these files at [`API_ACCESS_PATH`].
 
 use std::collections::BTreeMap;
 

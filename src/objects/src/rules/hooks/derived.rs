@@ -1,4 +1,5 @@
-//! Values that Pods and workloads derive from their other fields, once the cluster has feature level 2.
+//! Values that Pods and workloads derive from their other fields, from feature level 2 on. The *feature level* is a
+//! replicated number that enables new behaviour only once all control-plane replicas support it.
 //!
 //! Unlike defaults, these values are never added to objects that are already stored: that would start rollouts, and
 //! change running Pods.

@@ -120,7 +120,8 @@ fn pod_spec_defaults(spec: &mut Value) {
 /// The default lifetime of a projected service account token.
 const TOKEN_SECS: i64 = 3600;
 
-/// Sets the defaults of volumes that depend on whether the cluster has feature level 3.
+/// Sets the defaults of volumes that depend on whether feature level 3 is reached. The *feature level* is a replicated
+/// number that enables new behaviour only once all control-plane replicas support it.
 pub(crate) fn complete_volumes(kind: &crate::kinds::Kind, object: &mut Value, rules: Rules) {
     let Some(spec) = pod_spec::path(kind).and_then(|path| field::get_mut(object, path)) else { return };
 
@@ -317,8 +318,8 @@ fn field_reference_defaults(source: &mut Value) {
 /// Keeps the fields of a Pod that an ordinary update must not lose.
 ///
 /// Ephemeral containers change only through their own subresource. The fields that admission added to the new Pod, such
-/// as
-/// its priority, its tolerations of unavailable nodes and its API access volume, stay if an update omits them.
+/// as its priority, its tolerations of unavailable nodes and the volume with its service account token, stay if an
+/// update omits them.
 pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
     let Some(old) = old else { return };
     field::keep(new, old, &["spec", "ephemeralContainers"]);

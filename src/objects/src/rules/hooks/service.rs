@@ -137,7 +137,8 @@ fn keep_allocated(spec: &mut Value, old: &Value) {
         return;
     }
 
-    // A port without a node port gets back the node port of its name, unless the update asks for that number elsewhere.
+    // A port without a node port gets the node port that the stored port of the same name had, unless the update gives
+    // that number to another port.
     let asked = list_node_ports(spec);
     let name = |port: &Value| field::text_or_empty(port, &["name"]).to_owned();
     let held = field::items(old, &["ports"]).iter().filter_map(|port| Some((name(port), node_port(port)?)));

@@ -1,4 +1,5 @@
-//! The rules that the kinds table declares: allowed values, bounds and immutability.
+//! The rules that the generated table of built-in kinds declares for their fields: allowed values, bounds and
+//! immutability.
 //!
 //! These rules run after the hand-written checks, and skip the fields for which these checks have found an error.
 

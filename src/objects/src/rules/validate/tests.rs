@@ -184,7 +184,7 @@ fn pods() {
     );
 }
 
-/// A pod changes its image and little else.
+/// An update of a Pod may change its image and little else.
 #[test]
 fn pod_updates() {
     let pods = kind("", "v1", "Pod");
@@ -448,7 +448,7 @@ fn core_kinds() {
     );
 }
 
-/// The rules that the table declares apply to kinds without checks of their own.
+/// The rules that the generated table of built-in kinds declares apply to kinds without checks of their own.
 #[test]
 fn declared_rules() {
     let controllers = kind("", "v1", "ReplicationController");

@@ -163,7 +163,7 @@ impl Summary {
 
     fn add_containers(&mut self, pod: &Value) {
         let mut running = false;
-        // The first container's reason wins, so it comes last.
+        // The containers are visited in reverse, so that the first container's reason overwrites the others.
         for status in field::items(pod, &["status", "containerStatuses"]).iter().rev() {
             self.restarts += self.add_restarts(status);
             let waiting = field::text_or_empty(status, &["state", "waiting", "reason"]);

@@ -1,8 +1,8 @@
 //! Validation of a `CustomResourceDefinition` (a *definition*), with the field paths and messages of Kubernetes.
 //!
 //! If all versions have the same schema or the same subresources, Kubernetes reports the errors in them without an
-//! index: at
-//! `spec.validation.openAPIV3Schema` and `spec.subresources`, not at `spec.versions[0].schema.openAPIV3Schema`.
+//! index: at `spec.validation.openAPIV3Schema` and `spec.subresources`, not at
+//! `spec.versions[0].schema.openAPIV3Schema`.
 
 pub(crate) mod conversion;
 mod defaults;

@@ -1,8 +1,6 @@
 //! Checks that the schema of a CustomResourceDefinition is *structural*: every value has a type, which is declared
-//! outside of
-//! `allOf`, `anyOf`, `oneOf` and `not`. The schemas below these four keywords are called *restrictions*, since they may
-//! only
-//! restrict the value.
+//! outside of `allOf`, `anyOf`, `oneOf` and `not`. The schemas below these four keywords are called *restrictions*,
+//! since they may only restrict the value.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};

@@ -1,8 +1,7 @@
 //! [`Rules`]: the compiled CEL rules of a schema, and the walk that runs them on an object.
 //!
 //! A *transition rule* refers to `oldSelf`, the stored value. *Ratcheting* is Kubernetes' term for ignoring the failure
-//! of
-//! any other rule if an update leaves the value unchanged.
+//! of any other rule if an update leaves the value unchanged.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -33,7 +32,7 @@ const MESSAGE_BYTES_MAX: usize = 5 * 1024;
 const OUT_OF_BUDGET: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
 
-/// The compiled rules of one version of a definition.
+/// The compiled rules of one version of a CustomResourceDefinition.
 #[derive(Debug)]
 pub struct Rules {
     root: Option<Site>,
@@ -134,8 +133,7 @@ pub(crate) fn has_rules(schema: &Structural) -> bool {
 /// Compiles the rules of a schema and of the schemas below it. Returns `None` if there are none.
 ///
 /// The rules are taken from `rules`, and the structure from `node`. The two differ only within `allOf`, whose schemas
-/// have
-/// no structure.
+/// have no structure.
 fn compile_site(
     rules: &Structural,
     node: &Structural,

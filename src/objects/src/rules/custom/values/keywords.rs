@@ -33,7 +33,8 @@ pub(super) fn check(
     if budget.steps > 0 {
         errors.extend(found.errors.list);
     } else if !old.is_some_and(|old| has_same_content(new, old)) {
-        // An update of only the metadata stays possible, because the schema may be newer than the object.
+        // An update of only the metadata is accepted even if the check runs out of steps, because the schema may be
+        // newer than the object.
         errors.add(general(at, "the object is too large for its schema: checking it would take too much time"));
     }
 }

@@ -49,7 +49,8 @@ pub(super) struct Pattern {
 }
 
 impl Pattern {
-    /// Returns the compiled pattern, and the cost of getting it in steps of the budget. A cached pattern costs nothing.
+    /// Returns the compiled pattern, and the cost of getting it in *steps*, the unit in which the work of validating
+    /// one object is limited. A cached pattern costs nothing.
     pub(super) fn get(text: &str) -> (Arc<Self>, usize) {
         Self::get_in(&COMPILED, text)
     }
@@ -65,7 +66,7 @@ impl Pattern {
         (pattern, cost)
     }
 
-    /// Returns the cost of matching `text`, in steps of the budget.
+    /// Returns the cost of matching `text`, in steps.
     pub(super) fn cost(&self, text: &str) -> usize {
         text.len().saturating_mul(self.size / SIZES[0])
     }

@@ -1,5 +1,5 @@
-//! Checks the annotations of Pods that Kubernetes interprets: the mark of mirror Pods, the deletion cost, and the old
-//! forms of security profiles.
+//! Checks the annotations of Pods that Kubernetes interprets: the one that identifies mirror Pods, the deletion cost,
+//! and the old forms of security profiles.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
@@ -74,7 +74,8 @@ fn is_cost(text: &str) -> bool {
     text.parse::<i32>().is_ok() && (text == "0" || !text.starts_with(['+', '0']))
 }
 
-/// Refuses changes of the annotations that take effect when a Pod starts: the mirror mark and AppArmor profiles.
+/// Refuses changes of the annotations that take effect when a Pod starts: the mirror Pod annotation and AppArmor
+/// profiles.
 pub(super) fn check_changes(subject: &Subject<'_>, findings: &mut Findings) {
     let Some(old) = subject.old else { return };
     let new = subject.value;

@@ -1,8 +1,7 @@
 //! Prints parts of Pods and workloads in errors as Kubernetes does, which prints its Go structs.
 //!
 //! A *shape* lists the fields of such a struct. The file `pod.shapes` defines the shapes by name, and `$NAME` in a
-//! shape
-//! refers to another shape.
+//! shape refers to another shape.
 
 use quilt_values::{field, go_struct};
 use serde_json::Value;

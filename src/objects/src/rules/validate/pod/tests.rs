@@ -1,5 +1,6 @@
-//! Tests of Pod validation that the comparison with Kubernetes cannot cover: the rules of feature level 1, and objects
-//! that are older than a rule.
+//! Tests of Pod validation that a comparison with Kubernetes' answers cannot cover: the rules of feature level 1, and
+//! objects that are older than a rule. The *feature level* is a replicated number that rises once all control-plane
+//! replicas support the next level. Higher levels add validation rules.
 
 use quilt_values::field;
 use serde_json::{Value, json};

@@ -15,8 +15,7 @@ const UPDATE_FORBIDDEN: &str = "pod updates may not change fields other than \
     previously negative)";
 
 /// Checks that an update changes only images, the deadline and additional tolerations. While a Pod has scheduling
-/// gates,
-/// its choice of nodes can also be narrowed.
+/// gates, its choice of nodes can also be narrowed.
 pub(super) fn check_update(subject: &Subject<'_>, findings: &mut Findings) {
     let new_spec = subject.value;
     let errors = &mut findings.errors;

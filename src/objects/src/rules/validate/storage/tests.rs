@@ -1,5 +1,6 @@
-//! Tests of claims that the comparison with Kubernetes cannot cover: feature level 1, and objects that were stored at
-//! that level.
+//! Tests of PersistentVolumeClaims that a comparison with Kubernetes' answers cannot cover: feature level 1, and
+//! objects that were stored at that level. The *feature level* is a replicated number that rises once all control-plane
+//! replicas support the next level. Higher levels add validation rules.
 
 use quilt_values::field;
 use quilt_values::volumes::complete_data_sources;

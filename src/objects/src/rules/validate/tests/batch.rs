@@ -174,7 +174,7 @@ fn success_policies() {
     );
 }
 
-/// A queue may decide where the Pods of a suspended Job run, but not what they run.
+/// While a Job is suspended, a queueing system may change where its Pods run, but not what they run.
 #[test]
 fn changes_of_jobs() {
     let jobs = kind("batch", "v1", "Job");

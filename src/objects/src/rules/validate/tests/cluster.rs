@@ -1,4 +1,6 @@
-//! Tests that the comparison with Kubernetes cannot cover: objects of earlier releases, and feature level 1.
+//! Validation tests that a comparison with Kubernetes' answers cannot cover: objects of earlier releases, and feature
+//! level 1. The *feature level* is a replicated number that rises once all control-plane replicas support the next
+//! level. Higher levels add validation rules.
 
 use serde_json::{Value, json};
 

@@ -62,7 +62,7 @@ fn rules_are_checked() {
     }
 }
 
-/// Queueing systems choose the nodes of a Pod before they remove its gate. They may only narrow the choice.
+/// Queueing systems choose the nodes of a Pod before they remove its scheduling gate. They may only narrow the choice.
 #[test]
 fn the_nodes_of_a_gated_pod_can_be_narrowed() {
     let exists = |key: &str| json!({"key": key, "operator": "Exists"});

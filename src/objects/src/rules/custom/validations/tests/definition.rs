@@ -1,4 +1,4 @@
-//! Tests of the checks that CEL rules get when their definition is written.
+//! Tests of the checks that CEL rules get when their CustomResourceDefinition is written.
 
 use quilt_values::field_error::Path;
 use serde_json::{Value, json};

@@ -128,7 +128,7 @@ fn costs() {
         let mut evaluation = Evaluation::new(vec![read(&value, &declared).expect("valid"); 2], 1000);
         assert!(evaluation.run(&program).is_ok(), "{rule}");
 
-        // Literals and comparisons add tenths.
+        // Unlike Kubernetes, the meter also charges tenths of a unit for literals and comparisons.
         let spent = evaluation.meter.cost();
         assert!((cost..=cost + 1 + cost / 10).contains(&spent), "{rule}: {spent} instead of {cost}");
     }
