@@ -36,8 +36,8 @@ pub(crate) struct SchedulingAttempt {
     /// The timestamp for conditions. A new timestamp would change the request, and the webhook would have to be asked
     /// again.
     pub(crate) now: Timestamp,
-    /// The first explanation of why no node takes the Pod. In a busy cluster the text changes faster than a webhook
-    /// answers.
+    /// The first explanation of why no node takes the Pod. It is reused because in a busy cluster the text changes
+    /// faster than a webhook answers, and each new text would need a new review.
     pub(crate) explanation: Option<String>,
     /// Why admission has refused the Pod's node. Only the Pod's condition is then left to write.
     pub(crate) failure: Option<String>,

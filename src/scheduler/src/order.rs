@@ -33,9 +33,9 @@ pub(crate) struct Order {
     zones: BTreeMap<Arc<str>, usize>,
 }
 
-/// A group of nodes with the same zone, readiness and taints. These properties exclude many Pods, so such nodes stay
-/// empty, and without groups they would always come first. The nodes of a group also have a similar size, since a large
-/// Pod changes the usage of a small node more.
+/// A group of nodes with the same zone, readiness and taints. A node's zone, readiness or taints may exclude many Pods.
+/// Such a node stays empty, and in a single order by usage it would always be examined first. The nodes of a group also
+/// have a similar size, since a large Pod changes the usage of a small node more.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeGroup {
     /// Empty for nodes without a zone.

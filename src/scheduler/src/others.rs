@@ -29,7 +29,7 @@ pub struct OtherObjects<'a> {
     pub(crate) volumes: VolumeDemands<'a>,
 }
 
-/// The number of certain Pods in each domain.
+/// The number of Pods in each domain that count for one rule.
 #[derive(Debug)]
 pub(crate) struct DomainCounts<'a> {
     /// The topology label.

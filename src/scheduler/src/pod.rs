@@ -42,7 +42,7 @@ pub struct Pod {
     pub gpu_ids: Vec<String>,
     /// The uid of the Pod that this Pod replaces.
     pub replaces: Option<String>,
-    /// Whether the only purpose of the replacement is to spread the owner's Pods more evenly.
+    /// Whether this Pod replaces another only to spread the owner's Pods more evenly.
     pub spreads: bool,
     /// The Pod's index among its owner's Pods, once assigned.
     pub replica_index: Option<u32>,

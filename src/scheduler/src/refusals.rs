@@ -1,5 +1,6 @@
-//! [`Refusals`] caches why each node refuses a Pod, for all Pods with the same demands. After a change of the cluster,
-//! only the changed nodes are checked again.
+//! [`Refusals`] caches why each node refuses a Pod, for all Pods with the same *demands*: the requests, selectors and
+//! other fields that the scheduler's filters read. After a change of the cluster, only the changed nodes are checked
+//! again.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -66,8 +67,8 @@ impl Refusals {
     /// # Errors
     /// Why no node takes the Pod, in one sentence.
     pub(crate) fn decide(&mut self, snapshot: &Snapshot, pod: &Pod) -> Result<(String, Vec<String>), String> {
-        // Three kinds of Pod are not cached. What a replacement may use depends on the Pod that it replaces. A
-        // nominated Pod has room reserved for it. The claim of an ephemeral volume is valid only for one Pod's uid.
+        // Three kinds of Pod are not cached. A Pod that replaces another may use that Pod's resources. A nominated Pod
+        // has room reserved for it. The claim of an ephemeral volume is valid only for one Pod's uid.
         let is_cacheable = pod.replaces.is_none() && pod.nominated.is_none() && pod.ephemeral_claims == 0;
         let check_independence = || OtherObjects::for_pod(snapshot, pod, &[]).make_no_difference();
         let is_independent = is_cacheable && !self.demands.is_empty() && check_independence();

@@ -202,8 +202,9 @@ impl<'a> Search<'a> {
 /// Costs of a node, its creation and its name. The lowest wins.
 type Rank<'a> = ([u64; COSTS.len()], Revision, &'a str);
 
-/// Whether no node that comes later can have lower costs than these. The node of the replaced Pod comes first. All
-/// other nodes are equal in the first cost, and are sorted by the last cost and by their creation.
+/// Whether no node that is examined later can have lower costs than these. The node of the replaced Pod (`home`) is
+/// examined first. All other nodes are equal in the first of `COSTS`, and are examined in the order of the last of
+/// `COSTS` and then of their creation.
 fn is_unbeatable(costs: &[u64; COSTS.len()], home: Option<&str>, node: &Node) -> bool {
     let [_staying, between @ .., _load] = costs;
     home == Some(node.name.as_str()) || between.iter().all(|cost| *cost == 0)

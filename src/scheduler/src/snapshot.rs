@@ -151,7 +151,8 @@ impl Snapshot {
         is_changed
     }
 
-    /// A copy without what depends on the order of the changes, or on the feature level.
+    /// A copy for comparisons, without the fields that depend on the order of the changes or on which features of the
+    /// control plane are active.
     #[cfg(test)]
     pub(crate) fn forget_history(&self) -> Self {
         let mut copy = Self {
@@ -443,7 +444,7 @@ impl Snapshot {
 
     /// The lowest replica index that no other Pod of the same owner has. For Pods of a Deployment the owner is the
     /// Deployment, not the `ReplicaSet`. A `StatefulSet`'s Pod has the ordinal in its name as its index. Ended Pods of
-    /// a Job stay beside their successors, so they keep their indexes.
+    /// a Job continue to exist beside the Pods that replace them, so they keep their indexes.
     #[must_use]
     pub fn free_index(&self, pod: &Pod) -> u32 {
         let Some(owner) = &pod.owner else { return 0 };

@@ -28,8 +28,8 @@ pub(crate) fn refuse(candidate: &Candidate<'_>, home: &NodeLedger) -> Option<Str
     (!is_better).then(|| "node(s) would not spread the pods more evenly".to_owned())
 }
 
-/// Whether the Pod tolerates the node's `PreferNoSchedule` taints. A Pod is not moved to such a node only for the
-/// spread.
+/// Whether the Pod tolerates the node's `PreferNoSchedule` taints. Improving the spread is no reason to move a Pod to a
+/// node with such a taint that it does not tolerate.
 fn has_no_soft_taint(candidate: &Candidate<'_>) -> bool {
     soft_taints::cost(candidate, None) == 0
 }

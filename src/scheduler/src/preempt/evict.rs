@@ -54,7 +54,7 @@ impl Eviction {
             unschedulable(pod, message, attempt.now);
         };
         let nomination = attempt.update_object(&mut nominated, Part::Status, read, nominate);
-        // Without the nomination, the successors of the victims would take the room, and be evicted in turn.
+        // Without the nomination, the Pods that replace the victims would take the room, and be evicted in turn.
         if matches!(nomination, Err(WriteBlocked::Refused(_))) {
             self.victims.clear();
             self.displaced.clear();
@@ -94,7 +94,8 @@ impl Eviction {
             }
         }
 
-        // A displaced Pod that has changed meanwhile, or must not change, keeps its nomination, which only delays it.
+        // A displaced Pod is a pending Pod of lower priority that was nominated for the same node. If it has changed
+        // meanwhile, or admission refuses the change, it keeps its nomination, which only delays its scheduling.
         for mut displaced in self.displaced.iter().filter_map(load) {
             let withdraw = |pod: &mut Value| drop(field::remove(pod, &NOMINATED));
             let withdrawn = attempt.update_object(&mut displaced, Part::Status, read, withdraw);

@@ -20,7 +20,8 @@ use crate::snapshot::{NodeLedger, Snapshot};
 const CANDIDATES_MIN: usize = 100;
 const CANDIDATES_SHARE: usize = 10;
 
-/// The number of Pods with different demands that are remembered as hopeless.
+/// The maximum number of Pods, each with different scheduling requirements, for which it is remembered that no eviction
+/// helps.
 const REMEMBERED_MAX: usize = 16;
 
 /// The result of preemption for a Pod that no node takes.
@@ -77,7 +78,7 @@ impl Preemptor {
             return Preemption::Wait;
         }
 
-        // The result for a replacement depends on the Pod that it replaces, so it is not remembered.
+        // If the Pod replaces another Pod, the result depends on that other Pod, so it is not remembered.
         let is_usual = pod.replaces.is_none();
         if is_usual && self.hopeless.iter().any(|known| same_demands(known, pod)) {
             return Preemption::Nowhere(None);

@@ -1,5 +1,8 @@
 //! [`Attempts`] tracks the Pods whose writes wait for admission webhooks and policies, or were refused by them. The
 //! reviews run concurrently, so other Pods do not wait for them.
+//!
+//! An *attempt* is one try to schedule a Pod, and lasts until its reviews are answered. A *pause* is the backoff of a
+//! Pod after a refusal.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -60,7 +60,7 @@ impl Runner {
             };
             match attempt.update_object(&mut object, Part::Whole, read, take) {
                 Ok(true) => changed.push(object),
-                // Continue, so that all admission requests are sent in one round.
+                // Continue with the other claims, so that all their admission requests are sent together.
                 Ok(false) | Err(WriteBlocked::Unanswered) => {}
                 Err(blocked) => return Err(blocked),
             }

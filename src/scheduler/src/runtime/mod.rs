@@ -1,8 +1,8 @@
 //! Runs the scheduler on a replica. Every replica keeps a snapshot of each cluster that is not idle, and only the Raft
 //! leader acts on it. All writes go through `propose_local`, which fails once the leadership has ended.
 //!
-//! `runner` has the loop of one cluster, and `turn` one round of decisions and writes. The other modules keep the state
-//! of pending Pods between turns.
+//! `runner` has the loop of one cluster, and `turn` runs one *turn*: a round of decisions and writes. The other modules
+//! keep the state of pending Pods between turns.
 
 mod attempts;
 mod explanations;
@@ -32,9 +32,10 @@ use crate::search::Search;
 use crate::snapshot::Snapshot;
 use crate::spread;
 
-/// How long a caller waits for the run it requested. The run is finished in any case.
+/// How long a caller waits for `schedule_now`, or for the answer to a `Question`. Scheduling that was requested
+/// continues after this deadline.
 const RUN_DEADLINE: Duration = Duration::from_secs(2);
-/// The number of questions that may wait at the scheduler of one cluster.
+/// The number of requests of type `Question` that may wait at the scheduler of one cluster.
 const QUESTIONS_MAX: usize = 16;
 
 type FoundReviewer = Result<Option<Arc<dyn Reviewer>>, quilt_raft::ReadError>;

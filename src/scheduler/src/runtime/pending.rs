@@ -15,15 +15,16 @@ use crate::pod::Pod;
 use crate::runtime::runner::Runner;
 use crate::runtime::turn::BATCH_BYTES;
 
-/// The fields of a Pod that a refusal reads or changes, and `spec.nodeName`, from which the tags of its record are
-/// made.
+/// The fields of a Pod that are read or changed to record why it is pending, and `spec.nodeName`, from which the
+/// store's index entries for the Pod are derived.
 const REFUSAL_FIELDS: [[&str; 2]; 4] = [GENERATION, ["status", "conditions"], NOMINATED, ["spec", "nodeName"]];
 
 /// A Pod that stays pending.
 pub(super) struct Refused {
     pub(super) pod: Pod,
     pub(super) message: String,
-    /// Whether the Pod has a nomination that must be withdrawn, because no victim is leaving that node any more.
+    /// Whether the Pod's `status.nominatedNodeName` must be cleared, because no preempted Pod is leaving that node any
+    /// more.
     pub(super) is_stranded: bool,
     pub(super) attempt: SchedulingAttempt,
 }
@@ -106,8 +107,9 @@ impl Runner {
             };
 
             if failed >= ops.len() {
-                // No compare has failed, so the transaction was refused as a whole. If it was too large, write each Pod
-                // separately. If there is no room, the Pods are explained when they are decided again.
+                // No precondition has failed, so the transaction was refused as a whole. If it was too large, write
+                // each Pod separately. If the store has no room, the reasons are written when the Pods are decided
+                // again.
                 if is_invalid {
                     for (compare, op) in compares.into_iter().zip(ops) {
                         self.propose(Txn::new(vec![compare], vec![op])).await?;
@@ -116,7 +118,7 @@ impl Runner {
                 break;
             }
 
-            // One of the Pods has changed meanwhile. The other refusals still hold.
+            // One of the Pods has changed meanwhile. The reasons of the other Pods are still valid.
             compares.remove(failed);
             ops.remove(failed);
             reasons.remove(failed);

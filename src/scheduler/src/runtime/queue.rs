@@ -23,8 +23,8 @@ const WAKE_PAUSE_EACH: Duration = Duration::from_micros(20);
 /// The capacity that an empty queue keeps allocated.
 const KEPT_CAPACITY: usize = 1_000;
 
-/// The sort key of a Pod: higher priority first, then Pods that no earlier leader has refused, then older Pods, then by
-/// key.
+/// The sort key of a Pod: higher priority first, then Pods that no earlier Raft leader has marked as unschedulable,
+/// then older Pods, then by key.
 type Rank = ((Reverse<i64>, bool), Revision, Key);
 
 #[derive(Debug, Default)]
@@ -55,8 +55,8 @@ impl Queue {
         self.push_inherited(key, priority, created, false);
     }
 
-    /// Queues a Pod for the time when this replica leads. Pods that were refused before (`is_refused`) come after new
-    /// Pods of the same priority.
+    /// Queues a Pod for the time when this replica becomes the Raft leader. Pods that are already marked as
+    /// unschedulable (`is_refused`) come after new Pods of the same priority.
     pub(super) fn push_inherited(&mut self, key: &Key, priority: i64, created: Revision, is_refused: bool) {
         self.take_out(key);
         let rank = ((Reverse(priority), is_refused), created, key.clone());

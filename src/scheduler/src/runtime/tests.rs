@@ -1,4 +1,6 @@
-//! Tests that the snapshot which a runner keeps up to date stays correct through changes of the leader.
+//! Tests that the scheduler's snapshot, its in-memory view of a cluster, stays correct through changes of the Raft
+//! leader. A *runner* is the scheduler's loop for one cluster, and keeps the snapshot up to date. A *turn* is one round
+//! of its decisions and writes.
 
 use bytes::Bytes;
 use quilt_proto::{Key, Op, ReplicaId};
@@ -47,8 +49,9 @@ fn draw_object(rng: &mut Rng) -> (Key, Value) {
     (Key::new("default", group, resource, namespace, &name).expect("valid"), value)
 }
 
-/// After any history, in which the scheduler writes too, and wherever in a turn a leadership ends, the snapshot, the
-/// budgets and the queue equal those that are built from a fresh list.
+/// After any sequence of writes, including the scheduler's own, the snapshot, the disruption budgets and the queue
+/// equal those that are built from a fresh list of the objects. That is true at whatever point of a turn the replica
+/// stops being the leader.
 #[tokio::test]
 async fn a_kept_snapshot_equals_a_listed_one() {
     let metrics = Arc::new(Metrics::default());

@@ -1,4 +1,6 @@
-//! Runs one *turn* of the scheduler: it decides the ready Pods in order, and writes the decisions in batches.
+//! Runs one *turn* of the scheduler: it decides the Pods that are ready in its queue, in order, and writes the
+//! decisions in batches. A *runner* is the scheduler's loop for one cluster, and a *compare* is a precondition of a
+//! transaction.
 //!
 //! Each decision is *assumed*, which means applied to the snapshot before it is written, so that the next decision sees
 //! it. At the end of the turn all assumptions are taken back, and the watch delivers what was really written.
@@ -180,7 +182,7 @@ impl Runner {
                 self.queue_again(&[key]);
                 continue;
             }
-            // A Pod that is in review is queued again when its review ends.
+            // A Pod that waits for an admission webhook or policy is queued again when that review ends.
             if !self.attempts.is_in_review(&key) {
                 self.decide_pod(key, &mut decisions, &read, now);
             }
@@ -202,7 +204,7 @@ impl Runner {
 
         let _entered = create_span(&key, &pod).entered();
         self.shared.metrics.decisions.inc();
-        // A Pod that was held stays on its node if it can.
+        // A Pod is *held* on its chosen node while it waits for its volumes. Such a Pod stays on that node if it can.
         let staying = held.clone().map(|node| Pod { nominated: Some(node), ..pod.clone() });
         let decided = self.refusals.decide(&self.snapshot, staying.as_ref().unwrap_or(&pod));
         if held.is_some() && held.as_ref() != decided.as_ref().ok().map(|(node, _)| node) {
@@ -405,8 +407,8 @@ impl Runner {
     }
 
     /// Reports the bindings, or queues their Pods again if the transaction was rejected. `rejected` then has the
-    /// subject of the failed compare, if there is one. Pods that it does not affect are queued at once, and the rest
-    /// after a backoff.
+    /// subject of the failed compare, if there is one. Pods that the failed compare does not affect are queued at once,
+    /// and the rest after a backoff.
     fn settle_bindings(&mut self, bindings: Vec<Binding>, rejected: Option<Option<CompareSubject>>) {
         let metrics = &self.shared.metrics;
         let Some(reason) = rejected else {
@@ -436,8 +438,8 @@ impl Runner {
         }
     }
 
-    /// Removes the victims that have no grace period, now that watchers have seen why they are evicted. If this fails,
-    /// their nodes remove them.
+    /// Removes the preempted Pods that have no grace period, now that watchers have seen why they are evicted. If this
+    /// fails, their nodes remove them.
     async fn remove_graceless_victims(&mut self, evictions: &[(Pod, Eviction, String)]) -> Result<(), RunnerError> {
         for victim in evictions.iter().flat_map(|(_, eviction, _)| &eviction.victims) {
             let key = &victim.summary.meta.key;

@@ -17,7 +17,8 @@ use crate::soft_rules::SoftRules;
 #[derive(Clone, Copy)]
 pub struct Cost {
     pub name: &'static str,
-    /// The cost of this candidate; less is better. The second argument is the node of the replaced Pod.
+    /// The cost of this candidate; less is better. If the Pod replaces another Pod, the second argument is that Pod's
+    /// node.
     pub compute: fn(&Candidate<'_>, Option<&str>) -> u64,
 }
 

@@ -196,7 +196,7 @@ fn a_request_of_zero_fits_on_an_overcommitted_node() {
     assert_eq!(chosen(decide(&snapshot, &wanting("0"))), "n");
 }
 
-/// A port of a node has one Pod for each protocol and address.
+/// Only one Pod on a node can use a host port, for each protocol and address.
 #[test]
 fn host_ports_are_kept_apart() {
     let with = |name: &str, port: Value| pod(name, &json!({"spec": {"containers": [{"ports": [port]}]}}));
@@ -271,7 +271,7 @@ fn the_ledger_releases_what_pods_used() {
     assert_eq!(chosen(decide(&snapshot, &pod("p", &whole))), "n");
 }
 
-/// A Pod is left alone while it has a gate, or if it names another scheduler.
+/// A Pod is left alone while it has a scheduling gate, or if it names another scheduler.
 #[test]
 fn gated_pods_and_those_of_other_schedulers_do_not_wait() {
     let is_waiting = |spec: Value| pod("p", &json!({"spec": spec})).is_waiting();
@@ -335,7 +335,7 @@ fn devices_are_not_shared() {
     assert_eq!(chosen(decide(&snapshot, &replacement)), "m", "counted once, on the same node");
 }
 
-/// A Pod gets the lowest index that no other Pod of the same Deployment has, in any of its sets.
+/// A Pod gets the lowest replica index that no other Pod of the same Deployment has, in any of its ReplicaSets.
 #[test]
 fn indexes_are_the_lowest_free_ones() {
     let mut snapshot = cluster([node("n", 1, &json!({}))]);
@@ -381,7 +381,8 @@ fn an_ended_pod_of_a_job_keeps_its_index() {
 }
 
 /// One transaction binds a replacement, deletes the replaced Pod and updates the Workload's status. Its preconditions
-/// are the versions of all four objects, and the tag of the bound Pod wakes the watchers of its node's Pods.
+/// are the versions of both Pods, the node and the Workload. The bound Pod is indexed under its node, which wakes the
+/// watchers of that node's Pods.
 #[test]
 fn a_pod_is_replaced_in_one_transaction() {
     let owner = json!({"kind": "Workload", "name": "w", "uid": "w", "controller": true});

@@ -118,7 +118,7 @@ fn what_can_stay_stays() {
     assert_eq!(outcome(&mut preemptor, &snapshot, &huge), "b: large");
 }
 
-/// Earlier releases stored the class of a Pod without its value.
+/// Earlier releases stored a Pod's priority class without its priority. Such a running Pod is not evicted.
 #[test]
 fn running_pods_of_unknown_priority_stay() {
     for (class, expected) in [("high", "nowhere"), ("", "a: old")] {
@@ -134,8 +134,8 @@ fn running_pods_of_unknown_priority_stay() {
     }
 }
 
-/// The nomination is written with the evictions. A scheduler that runs after that waits until the victims have left,
-/// and keeps the room for the nominated Pod.
+/// The Pod's `status.nominatedNodeName` is written with the evictions. A scheduler that runs after that waits until the
+/// evicted Pods have left, and keeps the room for the nominated Pod.
 #[test]
 fn an_eviction_is_made_once_and_its_room_is_kept() {
     let mut snapshot = cluster([two_cpus("a", 1)]);
@@ -195,7 +195,8 @@ fn an_eviction_is_made_once_and_its_room_is_kept() {
     assert_eq!(chosen(decide(&snapshot, &wanted)), "a");
 }
 
-/// Otherwise the replacement of a victim would take the victim's place, and be evicted in turn.
+/// The anti-affinity of a nominated Pod keeps other Pods off its node. Otherwise the replacement of an evicted Pod
+/// would take that Pod's place, and be evicted in turn.
 #[test]
 fn the_anti_affinity_of_a_nominated_pod_counts() {
     let mut snapshot = cluster([node("a", 1, &json!({"metadata": {"labels": {"host": "a"}}}))]);

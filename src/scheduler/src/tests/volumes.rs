@@ -38,7 +38,8 @@ fn using(name: &str, claim: &str) -> Pod {
     )
 }
 
-/// Runs with the rules of the older feature level, at which Pods do not wait for their volumes.
+/// Runs with the rules that apply until all control-plane replicas are upgraded, under which Pods do not wait for their
+/// volumes.
 #[test]
 fn pods_follow_their_volumes() {
     let mut snapshot = two_hosts();
@@ -162,7 +163,8 @@ fn unbound_claims_choose_among_nodes() {
     }
 }
 
-/// The controller that binds claims would skip such a volume, so the Pod would wait for ever.
+/// A volume that is reserved for the claim but has another volume mode does not decide the Pod's node. The controller
+/// that binds claims would skip such a volume, so the Pod would wait for ever.
 #[test]
 fn a_reserved_volume_of_another_mode_does_not_choose_the_node() {
     let mut snapshot = two_hosts();
