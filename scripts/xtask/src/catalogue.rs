@@ -19,8 +19,8 @@ pub(crate) struct Test {
     /// The directory of the test's package.
     pub(crate) directory: PathBuf,
     pub(crate) needs: Vec<Need>,
-    /// Whether the test is a long form: it is ignored for a reason other than its needs, and `./scripts/test --all`
-    /// leaves it out.
+    /// Whether the test is a *long form*, a variant that takes too long for `./scripts/test --all`. It is marked
+    /// `#[ignore]` for a reason other than what it needs of the machine.
     pub(crate) is_long: bool,
 }
 

@@ -1,7 +1,8 @@
 //! `cargo xtask ci`, which `./scripts/test` runs: selects tests and lints, gets what they need, and runs them.
 //!
 //! The *gate* (`--all`) runs every check and test. The *quick form* (no arguments) runs the cheap tests, and those that
-//! the changed files call for. A *long form* is a variant of a test that takes too long for the gate.
+//! the changed files call for. A *long form* is a variant of a test that takes too long for the gate. The *needs* of a
+//! test or lint are the programs and privileges that it requires of the machine.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -96,7 +97,8 @@ impl<'a> Run<'a> {
         let verdict = self.run_tests(&runner, tests, &Selection::All)?;
         let times = self.report(&runner, &verdict)?;
 
-        // Each suite is compared with the median one, which is too fast if tests are missing.
+        // The time of each test suite is compared with that of the median suite, which is too low if some tests did not
+        // run.
         if self.not_run.tests.is_empty() {
             suites::check_times(&times)?;
         }

@@ -1,6 +1,5 @@
 //! Checks which crates may depend on each other and on which external crates, and which modules of a crate may import
-//! each other.
-//! `docs/architecture.md` shows the same graph.
+//! each other. `docs/architecture.md` shows the same graph.
 
 use anyhow::Result;
 
@@ -114,7 +113,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("quiltd", &["quilt-host", "quilt-server", "quilt-cli"]),
     // The cluster tests run quiltd as a separate process. Only a benchmark calls the scheduler directly.
     ("cluster-tests", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft", "quilt-scheduler", TEST_SUPPORT]),
-    // The sources of quilt-raft with a simulated host, and the simulation (decision 22).
+    // The sources of quilt-raft with a simulated host, and the simulation (`docs/decisions/0022`).
     ("quilt-raft-simulated", &["quilt-proto", "quilt-shares", "quilt-state", "quilt-storage", TEST_SUPPORT]),
     ("simulation", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft-simulated", TEST_SUPPORT]),
     (

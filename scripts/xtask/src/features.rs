@@ -14,7 +14,7 @@ pub(crate) const CRATE: &str = "quilt-features";
 /// The argument of cargo that adds [`CRATE`] to a build without tests, which would otherwise not include it.
 pub(crate) const PACKAGE: &str = "--package=quilt-features";
 
-/// Optional features that the gate checks and tests too.
+/// Optional features that `./scripts/test --all` checks and tests too.
 pub(crate) const OPTIONAL: &str = "--features=xtask/kinds";
 
 /// Crates that need not depend on [`CRATE`]: they have no tests of their own, or no dependencies. Through `quilt-build`

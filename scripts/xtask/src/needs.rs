@@ -219,8 +219,8 @@ pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
     std::env::split_paths(&path).map(|directory| directory.join(name)).find(|file| file.is_file())
 }
 
-/// Whether this process can start test hosts, which have namespaces and cgroups of their own. The root of a container
-/// usually lacks the capabilities, or cannot write the cgroups.
+/// Whether this process can start test hosts: simulated machines that have namespaces and cgroups of their own. The
+/// root user of a container usually lacks the capabilities, or cannot write the cgroups.
 fn can_boot_hosts() -> bool {
     const CAP_NET_ADMIN: u64 = 1 << 12;
 

@@ -51,12 +51,12 @@ pub(crate) fn check_workflows(workspace: &Workspace) -> Result<()> {
     check(actionlint.arg("-pyflakes="))
 }
 
-/// Runs the ignored tests of one module of the tests with real processes.
+/// Runs the ignored tests of one module of the cluster tests, which start quiltd as real processes.
 pub(crate) fn run_ignored_tests(workspace: &Workspace, module: &str, variables: &[Variable]) -> Result<()> {
     run_serially(workspace, "only", &format!("test(/^{module}::/)"), variables)
 }
 
-/// Runs some of the tests with real processes, one at a time. `ignored` is the value of nextest's `--run-ignored`.
+/// Runs some of the cluster tests, one at a time. `ignored` is the value of nextest's `--run-ignored`.
 pub(crate) fn run_serially(workspace: &Workspace, ignored: &str, filter: &str, variables: &[Variable]) -> Result<()> {
     let runner = Runner::new(workspace)?;
     runner.build_tests()?;

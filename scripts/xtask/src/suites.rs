@@ -36,7 +36,7 @@ enum Phase {
     Late,
 }
 
-/// The program of the tests with real processes.
+/// The program of the *cluster tests*, which start quiltd as real processes.
 pub(crate) const CLUSTER: &str = "cluster-tests::cluster";
 
 /// The paths of suites that `./scripts/test` always runs.
@@ -237,7 +237,7 @@ pub(crate) fn list_added(changed: &[String]) -> Vec<(&'static str, &str)> {
 /// Which tests a run wants.
 pub(crate) enum Selection<'a> {
     All,
-    /// The quick form, with these further suites, and with the tests with processes that these patterns match.
+    /// The quick form, with these further suites, and with the cluster tests that these patterns match.
     Change {
         suites: Vec<&'static str>,
         patterns: Vec<String>,

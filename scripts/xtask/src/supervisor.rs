@@ -22,8 +22,8 @@ pub(crate) const WRAPPER: &str = "QUILTD_TEST_WRAPPER";
 /// The environment variable with the file of [`write_declarations`].
 pub(crate) const DECLARATIONS: &str = "QUILTD_TEST_DECLARATIONS";
 
-/// The path that a test gets for a download that it has not declared. The test's error prints the path, and so the
-/// remedy.
+/// The path that a test gets for a download that it has not declared. The test then fails with an error that prints
+/// this path, whose text says how to fix the test.
 const UNDECLARED: &str = "/name-this-need-in-the-ignore-attribute-of-the-test";
 
 /// The tests that provoke a panic.

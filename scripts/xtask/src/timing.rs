@@ -86,8 +86,8 @@ fn add_up_tree(processes: &[Process], id: u32, read: &mut impl FnMut(u32) -> Opt
 }
 
 /// Runs a program, and samples the CPU time of its descendants. Returns its status and the highest sample. Sampling is
-/// needed because no process waits for the descendants that end with a test host or a shell, so their time reaches no
-/// parent.
+/// needed because some descendants end together with a simulated host or a shell. No process waits for them, so their
+/// time is added to no parent.
 fn run_sampled(command: &mut Command) -> std::io::Result<(ExitStatus, f64)> {
     let mut child = command.spawn()?;
     let id = child.id();

@@ -1,5 +1,5 @@
-//! `cargo xtask dist`: one static program as a tarball, a Debian package and a container image (decision 54), and the
-//! chaos tests in a tarball of their own. The same programs and commit give the same archives.
+//! `cargo xtask dist`: one static program as a tarball, a Debian package and a container image (`docs/decisions/0054`),
+//! and the chaos tests in a tarball of their own. The same programs and commit give the same archives.
 
 mod deb;
 mod files;
