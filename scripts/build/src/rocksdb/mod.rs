@@ -1,5 +1,5 @@
-//! The static library of RocksDB. Its C++ takes minutes to compile, so the library is downloaded where possible, and is kept
-//! in the cache (decision 10).
+//! The static library of RocksDB. Its C++ takes minutes to compile, so the library is downloaded where possible, and is
+//! kept in the cache (`docs/decisions/0010`).
 
 mod joined;
 mod prebuilt;

@@ -1,5 +1,5 @@
-//! Makes one static library of conda-forge's RocksDB and of the libraries that it refers to. A program that links it needs no
-//! file of the cache at run time, so tests can copy the program to other hosts.
+//! Merges conda-forge's RocksDB and the libraries that it refers to into one static library. A program that links this
+//! library needs no file of the cache at run time, so tests can copy the program to other hosts.
 
 use std::fs::File;
 use std::path::Path;
