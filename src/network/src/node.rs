@@ -24,13 +24,13 @@ use crate::stored::{HostPort, LocalPod, Stored};
 
 /// How often failed steps are retried, and the table and the routes are checked for changes by other programs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the host is searched for a new firewall or replica.
+/// How often the host is searched for a new firewall, or for a control plane replica that has started on it.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The shorter search interval while a firewall or a conflicting route keeps Pods from being reached.
 const SEARCH_AGAIN_INTERVAL: Duration = Duration::from_secs(10);
 /// For how long a new Pod waits for its policy.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The file that lists the DNS servers of other nodes that stand in while this agent is away.
+/// The file that lists the DNS servers of other nodes, which answer this node's Pods while this agent is down.
 const NAME_SERVERS_FILE: &str = "name-servers";
 /// The two steps whose failure makes all Pods of the node unreachable. Routes are not among them, because a route may
 /// fail on account of another node.
@@ -79,7 +79,8 @@ impl Node {
         let peers = routes::peers(&layout, &stored.cluster.borrow());
         let overlap = routes::check_overlaps(&layout, &peers).await;
         let connected = overlap.clone().and(firewall::check(layout.pod_cidr).await);
-        // A conflict prevents the start only if no Pods run yet. Running Pods are better off with an agent.
+        // A conflicting route of another program prevents the agent's start only if no Pods run yet. Pods that already
+        // run need an agent, even with the conflict.
         if routes::pod_links().keys().all(|address| !layout.node.subnet.contains(address)) {
             connected.clone()?;
         }
@@ -112,7 +113,8 @@ impl Node {
         task.has_overlap = overlap.is_err();
         task.log(CONNECT, &connected);
 
-        // Start with the stored stand-in DNS servers: an agent that keeps crashing has no time to find them again.
+        // Start with the stored list of the other nodes' DNS servers: an agent that keeps crashing has no time to find
+        // them again.
         let last = std::fs::read_to_string(task.stored.directory.join(NAME_SERVERS_FILE)).unwrap_or_default();
         let last: Vec<SocketAddrV4> = last.lines().filter_map(|line| line.parse().ok()).collect();
         task.rules.set_name_servers(last.clone(), &cluster.borrow());

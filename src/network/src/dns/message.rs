@@ -62,7 +62,7 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
         return Step::Forward;
     }
 
-    // Without a question, the library does not know the query's type, so the name has no such record.
+    // `question` is `None` if the DNS library does not know the query's type. The cluster has no record of such a type.
     let Some(question) = question else {
         let code = if lookup == Lookup::Missing { RCODE::NameError } else { RCODE::NoError };
         return Step::Respond(refuse(query, code));

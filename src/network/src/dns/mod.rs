@@ -40,7 +40,8 @@ const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after an error that affects all clients, such as too many open files.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The time between the empty datagrams that the server sends to itself. They show the nftables rules that it is alive.
+/// The time between the empty datagrams that the server sends to itself. The node's nftables rules watch for these
+/// datagrams, and redirect DNS queries to other nodes once the datagrams stop.
 const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Returns the response to a UDP query. `None` if the query is ignored or needs the host's name servers.

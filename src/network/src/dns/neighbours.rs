@@ -1,5 +1,6 @@
-//! Finds DNS servers on other nodes that can stand in while this node's agent is away. Each candidate is probed,
-//! because a node may be down, run a kubelet, or have another `--dns-port`.
+//! Finds DNS servers on other nodes that can answer this node's Pods while this node's agent, which runs its DNS
+//! server, is down. Each candidate is probed periodically, because a node may be down, run a kubelet, or have another
+//! `--dns-port`.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::layout::{Layout, parse_cidr};
 
 const SERVERS_MAX: usize = 2;
-/// How many new nodes are probed in a round, besides those that answered in the previous round.
+/// How many new nodes are probed each time, besides those that answered the previous time.
 const NEW_CANDIDATES: usize = 4;
 const INTERVAL: Duration = Duration::from_secs(3);
 /// A query for the TXT record of `dns-version.cluster.local`, which a server answers without forwarding.

@@ -1,5 +1,5 @@
-//! Finds the TCP ports of a replica that runs on this host, from `/proc`. The replica's API does not tell an agent at
-//! which port it listens for its peers.
+//! Finds the TCP ports of a control plane replica that runs on this host, from `/proc`. The replica's API does not tell
+//! an agent at which port the replica listens for the other replicas.
 
 use std::collections::BTreeSet;
 

@@ -4,7 +4,7 @@
 use super::table::{Object, any_of};
 use crate::layout::{Layout, POD_LINK_PREFIX, VXLAN_ID, VXLAN_PORT};
 
-/// The chain whose rules show that the table was not flushed.
+/// The chain that the agent inspects to detect a flush of its table: a flush leaves the chain without rules.
 pub(crate) const MAIN_CHAIN: &str = "prerouting";
 /// The lookup key of a frontend that has an address.
 pub(super) const BY_ADDRESS: &str = "ip daddr . meta l4proto . th dport";
@@ -29,8 +29,9 @@ const SETS: [(&str, &str); 16] = [
     ("egress", "type ipv4_addr : verdict"),
     ("peers", "type ipv4_addr"),
     ("replicas", "type ipv4_addr . inet_service"),
-    // The agent keeps refreshing these two sets. Once `serving` expires, new connections go to the stand-ins in
-    // `standby`. Once `running` expires, the agent's open connections are reset.
+    // The elements of these two sets expire unless the agent keeps refreshing them. Once `serving` is empty, new DNS
+    // and API connections go to the fallback servers in `standby`. Once `running` is empty, the open connections to the
+    // agent are reset.
     ("serving", "type ipv4_addr; flags dynamic,timeout; timeout 2s"),
     ("running", "type ipv4_addr; flags dynamic,timeout; timeout 6s"),
     ("standby", "type ipv4_addr . inet_proto . inet_service : verdict"),
@@ -103,8 +104,8 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         "ct status dnat goto translated",
     ];
 
-    // Masquerade where the response has to pass this node again. Other tables use DNAT too, so each rule names its
-    // connections.
+    // Masquerade where the response has to pass this node again. Other tables use DNAT too, so each rule matches only
+    // the connections that this table has translated.
     let translated = rules![
         "ip saddr . ip daddr @hairpin goto replace_source",
         "ip saddr {subnet} accept",
@@ -138,13 +139,13 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
     let input = rules![
         "{vxlan} ip saddr != @peers drop",
         "{vxlan} ip daddr != {address} drop",
-        // The kernel would keep the connections of an agent that hangs open.
+        // If the agent hangs, the kernel keeps the connections to it open, so reset them.
         "ip daddr {bridge_address} tcp dport {gateway_port} ip saddr {subnet} ip daddr != @running reject with tcp reset",
         "ct state established,related accept",
         "iifname \"lo\" accept",
         "ip saddr {subnet} ip saddr vmap @egress",
         "ip saddr {subnet} accept",
-        // Accept DNS queries from a node whose agent is away.
+        // Accept the DNS queries that another node redirects here while its own agent is down.
         "ip saddr {pod_cidr} ct original ip daddr {bridge_address} th dport {dns_port} accept",
         "ip daddr {bridge_address} tcp dport {{ {dns_port}, {gateway_port} }} drop",
         "ip daddr {bridge_address} udp dport {dns_port} drop",

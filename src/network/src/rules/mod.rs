@@ -46,9 +46,10 @@ pub(crate) struct Rules {
     /// How many claims each cluster IP in the range of Services has.
     cluster_ips: BTreeMap<Ipv4Addr, isize>,
     replicas: Vec<Object>,
-    /// The name servers of other nodes that stand in while this agent is away.
+    /// The name servers of other nodes, which answer this node's Pods while this agent is down.
     name_servers: Vec<SocketAddrV4>,
-    /// The table objects that lead DNS and the API to their stand-ins.
+    /// The table objects that redirect DNS queries to other nodes, and API connections to the replicas, while the agent
+    /// is down.
     standby: Vec<Object>,
     /// The UDP frontends that have changed since their flows were last checked.
     changed_udp: BTreeSet<Frontend>,

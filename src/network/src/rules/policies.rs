@@ -68,8 +68,9 @@ fn patterns(ranges: &[String], pairs: usize) -> Vec<String> {
     if pairs <= PLAIN_RULES_MAX { ranges.to_vec() } else { vec![any_of(ranges)] }
 }
 
-/// Returns the egress rules for the ports at which the agent, or its stand-in, serves DNS and the API. No policy names
-/// these ports, so each is allowed if the policy allows the address that it stands for.
+/// Returns the egress rules for the ports that actually serve DNS and the API to Pods: those of the agent and, while it
+/// is down, those of other nodes and of the replicas. No policy names these ports, so each is allowed if the policy
+/// allows the DNS or API address that is redirected to it.
 fn rules_for_agent(allowed: &[PolicyRule], layout: &Layout, cluster: &ClusterNetwork) -> Vec<String> {
     let api = layout.api_address();
     let dns = layout.dns_address();

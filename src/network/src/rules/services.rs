@@ -58,8 +58,8 @@ pub(super) struct Target {
     outside: OutsideClients,
     /// The only clients that may connect.
     sources: Option<Vec<Ipv4Net>>,
-    /// For session affinity: the Service's cluster IP and port, whose frontends share their clients, and the seconds
-    /// for which a client is remembered.
+    /// For session affinity: the Service's cluster IP and port, and the seconds for which a client is remembered. All
+    /// frontends of that Service port send a remembered client to the same endpoint.
     affinity: Option<(SocketAddrV4, u32)>,
     /// Whether the target applies only while the host has the address of the frontend.
     needs_local_address: bool,

@@ -1,5 +1,5 @@
 //! The nftables objects that keep the API and DNS reachable for Pods while the agent, which normally serves both, is
-//! stopped or hangs. The API then leads to the replicas, and DNS to other nodes.
+//! stopped or hangs. API connections then go to the replicas, and DNS queries to other nodes.
 //!
 //! The agent's name server sends itself a datagram a few times a second. A rule turns each datagram into elements of
 //! two sets, which expire. So the kernel notices by itself when the agent is away.
@@ -27,7 +27,7 @@ pub(super) fn frontend(at: SocketAddrV4, protocol: Protocol) -> Frontend {
     Frontend { address: Some(*at.ip()), protocol, port: at.port() }
 }
 
-/// Returns the objects for `servers`, which lists the stand-ins for each of the agent's frontends.
+/// Returns the objects for `servers`, which lists the fallback servers for each address that the agent serves.
 pub(super) fn objects(servers: &[(Frontend, &[SocketAddrV4])]) -> Vec<Object> {
     let mut objects = Vec::new();
     for (frontend, servers) in servers.iter().filter(|(_, servers)| !servers.is_empty()) {

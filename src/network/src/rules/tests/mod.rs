@@ -371,7 +371,8 @@ fn others_serve_the_api_and_dns_while_the_agent_is_away() {
         ("veth1", LOCAL_PODS[1], "tcp", api, Outcome::Dropped),
         ("veth1", LOCAL_PODS[0], "tcp", "10.0.0.9:8080", Outcome::Dropped),
         ("eth0", "10.0.0.254", "tcp", api, Outcome::Dropped),
-        // This node's DNS server stands in for other nodes, but serves no other host.
+        // This node's DNS server answers queries that other nodes redirect to it, but serves no host outside the
+        // cluster.
         ("eth0", "10.42.1.7", "udp", "10.42.0.1:1053", to("10.42.0.1:1053", false)),
         ("eth0", "10.0.0.254", "udp", "10.42.0.1:1053", Outcome::Dropped),
     ] {
