@@ -1,6 +1,6 @@
 //! The new replica's side of joining a control plane. The replica authenticates the control plane by the hash of its CA
 //! certificate, which is part of the replica token. It creates its own private keys, and receives an ID, certificates
-//! and the root key.
+//! and the *root key*, with which replicas encrypt sensitive data.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -16,8 +16,8 @@ use crate::identity::{Membership, names};
 use crate::tls::files::{self, ReplicaFiles};
 use crate::{http, identity, output};
 
-/// The header with the feature level that a new replica supports. It is not a field of the body, because earlier
-/// releases refuse unknown fields.
+/// The header with the *feature level* that a new replica supports, a number that says which features replicas may
+/// write to their data. It is not a field of the body, because earlier releases refuse unknown fields.
 pub const FEATURE_LEVEL: &str = "quilt-feature-level";
 
 #[derive(Debug)]

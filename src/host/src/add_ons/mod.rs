@@ -38,7 +38,8 @@ impl BuiltIn {
         }
     }
 
-    /// The name of the application under which the add-on's objects are applied.
+    /// The application name under which the add-on's objects are applied. An *application* is a named set of objects
+    /// that are applied together.
     pub fn application(self) -> String {
         format!("addon-{}", self.name())
     }

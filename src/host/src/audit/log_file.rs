@@ -170,8 +170,8 @@ fn open_log(path: &Path) -> io::Result<(OpenLog, Chain)> {
     let mut line = Vec::new();
     let mut last = Vec::new();
     while reader.read_until(b'\n', &mut line)? > 0 {
-        // If a line refers to the hash in the end file, that hash is outdated: the process ended before it updated the
-        // end file.
+        // If a line names the end file's hash as that of its previous line, the end file is outdated: the process ended
+        // after it wrote the line and before it updated the end file.
         noted.take_if(|noted| String::from_utf8_lossy(&line).contains(noted.hash()));
         std::mem::swap(&mut line, &mut last);
         line.clear();

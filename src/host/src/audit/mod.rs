@@ -84,8 +84,8 @@ fn read_policy(options: &Options, files: &mut Files) -> Result<Policy, String> {
     Policy::parse(&text).map_err(|error| format!("the audit policy {} is invalid: {error}", path.display()))
 }
 
-/// Opens the file between events, so that the alarm is raised before an event is lost. Returns whether opening has
-/// failed; `has_failed` is the result of the previous call.
+/// Opens the log file while no event is waiting, so that a file that cannot be opened raises the audit alarm before an
+/// event is lost. Returns whether opening has failed; `has_failed` is the result of the previous call.
 fn prepare(audit: &Audit, file: &mut LogFile, has_failed: bool) -> bool {
     let opened = file.prepare();
     match &opened {

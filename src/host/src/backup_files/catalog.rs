@@ -15,7 +15,8 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// How many backups are kept for each reason other than the schedule, such as `manual`.
 const KEEP_OTHERS: u16 = 3;
 
-/// Returns the file name of a backup: `TIME_CONTROLPLANE_EPOCH_REASON.quilt`.
+/// Returns the file name of a backup: `TIME_CONTROLPLANE_EPOCH_REASON.quilt`. The epoch is a number that rises each
+/// time the control plane is restored from a backup.
 pub fn format_name(taken_at: u64, manifest: &Manifest, reason: &str) -> String {
     let time = Timestamp::from_second(taken_at.cast_signed()).unwrap_or_default().strftime(TIME_FORMAT);
     let reason = reason.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");

@@ -18,7 +18,7 @@ const CHUNK_BYTES: u64 = 64 << 10;
 
 pub struct Content {
     pub snapshot: Arc<Snapshot>,
-    /// The fingerprint of the root key, which goes into the backup's manifest.
+    /// The fingerprint of the root key, the control plane's encryption key. It goes into the backup's manifest.
     pub root_key: Option<String>,
 }
 

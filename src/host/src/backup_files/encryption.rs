@@ -5,8 +5,9 @@
 //! ```
 //!
 //! Lengths have 8 bytes, big-endian. A chunk is 64 KiB of the plain backup under AES-256-GCM, with its offset as the
-//! nonce. The file key is random. It is *sealed* (encrypted) with the root key, with the preceding header as associated
-//! data, so no part can be changed, moved or left out. The checksum reveals damage without the root key.
+//! nonce. The file key is random. It is *sealed* (encrypted) with the control plane's *root key*, with the preceding
+//! header as associated data, so no part can be changed, moved or left out. The checksum reveals damage without the
+//! root key.
 
 use std::io::{self, Cursor, Read, Write};
 

@@ -14,7 +14,8 @@ const UNPACED_BYTES: usize = 32 << 20;
 const SLICE: Duration = Duration::from_micros(500);
 /// A pause is this many times as long as the work before it.
 const PAUSE_FACTOR: u32 = 3;
-/// The longest pause. A step that would earn a longer pause has waited for the network or for a CPU.
+/// The longest pause. If a step took so long that its pause would exceed this, the step was not working all that time,
+/// but waiting for the network or for a CPU.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The nice value of a throttled thread. It gives a tenth of the weight of other threads, so that a backup finishes
 /// even on a host that is always busy.

@@ -1,8 +1,8 @@
 //! Tracks the cluster IPs of the Service `kubernetes` in clusters that have their own Service range. Programs in Pods
 //! expect their cluster's address in the serving certificate of every replica.
 //!
-//! Tenants choose these addresses. So they are noted in a file, which tells them apart from the names at which clients
-//! may look for a replica.
+//! Tenants choose these addresses, so they must not be mistaken for names at which other clients can reach a replica.
+//! To tell the two apart, the addresses are *noted*: listed in a file beside the certificate.
 
 use std::collections::BTreeSet;
 
@@ -34,8 +34,8 @@ impl ApiAddresses {
             let mut clusters = directory::all(view)?;
             self.has_clusters = !clusters.is_empty();
 
-            // Concurrent requests and undeleted clusters can exceed the limits on Service ranges. The older clusters
-            // then keep their addresses.
+            // The number of Service ranges is limited, but concurrent requests, or clusters that are brought back after
+            // their deletion, can exceed the limits. In that case the addresses of the older clusters are included.
             clusters.sort_by_key(|cluster| cluster.created_at);
             let ranges = clusters.iter().map(|cluster| (cluster.tenant_id.as_str(), cluster.service_cidr.as_str()));
             let addresses = directory::limit_service_ranges(ranges).into_iter().filter_map(api_address);

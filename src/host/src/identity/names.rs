@@ -144,7 +144,7 @@ mod tests {
         }
     }
 
-    /// A replica does not lose a name of its own because it was shared for a while.
+    /// A name from a replica's own flags stays in its certificate, even if it was also a shared name for a while.
     #[test]
     fn only_shared_names_are_taken_out() {
         let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();

@@ -1,5 +1,5 @@
-//! [`ReplicaToken`] authenticates both sides when a replica joins: its secret admits the replica, and its CA hash lets
-//! the replica verify the control plane.
+//! [`ReplicaToken`] authenticates both sides when a replica joins: its secret proves that the replica may join, and its
+//! CA hash lets the replica verify the control plane.
 
 use ring::digest::{SHA256, digest};
 
@@ -8,7 +8,7 @@ use crate::http;
 /// A token whose text is `qr_….<SHA-256 of the CA certificate>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaToken {
-    /// The part that admits the replica. The control plane stores only its digest.
+    /// The secret that the joining replica presents. The control plane stores only its digest.
     pub secret: String,
     /// SHA-256 of the serving CA's certificate (DER), hexadecimal.
     pub ca_hash: String,

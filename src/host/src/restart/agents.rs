@@ -96,7 +96,7 @@ fn advance_tenant(roll: &Roll, steps: &mut AgentSteps, tenant: &str, agents: &[&
 
     let restarted = agents.iter().filter(|agent| has_restarted(roll.id, agent)).count();
     let candidates = agents.iter().filter(is_due).filter(|agent| agent.is_ready && !steps.skipped.contains(&agent.id));
-    // One more than have restarted so far gives batches of 1, 2, 4 and so on.
+    // Each batch has one more agent than have restarted so far, which gives batches of 1, 2, 4 and so on.
     let batch_size = (restarted + 1).min(BATCH_MAX.saturating_sub(steps.batch.len()));
     for agent in candidates.take(batch_size) {
         steps.batch.insert(agent.id.clone(), full_name(agent));

@@ -98,7 +98,7 @@ fn no_connection_is_refused_for_decades() {
             if !is_stopped && let Some((_, seen)) = seen {
                 renewal::renew(&host.paths, host.id, (0, &Wanted::default()), now, Some((seen, Source::Latest)))
                     .expect("renews");
-                // An old state on this replica changes nothing.
+                // Applying an outdated state, with the first CAs, changes nothing on this replica.
                 let (_, first) = &states[0];
                 renewal::renew(&host.paths, host.id, (0, &Wanted::default()), now, Some((first, Source::Local)))
                     .expect("renews");
@@ -122,7 +122,8 @@ fn no_connection_is_refused_for_decades() {
         }
     }
 
-    // Certificates are valid from before their first use, so one that is accepted at the end was never refused.
+    // A certificate is valid from before its first use. So if a connection is accepted at the last time it is made, it
+    // was accepted at all earlier times too.
     for ([roots, chain, name], (first, last)) in &connections {
         for now in [first, last] {
             assert_eq!(accepts(roots, chain, name, *now), Ok(()), "{name} on day {}", (now - start) / DAY);
