@@ -5,9 +5,10 @@
 //! with keep-alive connections. This costs its client at most a new handshake, and clients that open connections
 //! without using them cannot lock out others.
 //!
-//! A connection is safe from being closed only while it counts against a *holder*, such as a tenant, in the pool
-//! [`CONNECTIONS`], where each holder has a limited share. So a connection that carries only anonymous or refused
-//! requests counts as idle, and no tenant can fill the limit.
+//! A connection is safe from being closed only while it has a *claim* on the *pool* [`CONNECTIONS`], a budget of busy
+//! connections. Each claim counts against a *holder*, such as a tenant, and each holder may use only a part of the
+//! pool. So a connection that carries only anonymous or refused requests counts as idle, and no tenant can fill the
+//! limit. The pool's *reserve* is a part that is kept for operators and for the heartbeats of nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +38,8 @@ pub(crate) const LARGE_HEADERS: PoolSpec = PoolSpec {
     beyond: "further ones wait",
 };
 
-/// Open files that are not client connections: up to 256 tables and the logs of the store, peers, agents.
+/// Open files that are not client connections: up to 256 table files and the logs of the database, and connections to
+/// peers and agents.
 const OTHER_FILES: usize = 512;
 /// Limits the memory for connections if the limit of open files is high.
 const CONNECTIONS_MAX: usize = 20_480;
@@ -131,7 +133,7 @@ impl IdleConnections {
 impl Connections {
     pub(crate) fn new(limits: ConnectionLimits, pools: &Pools) -> Arc<Self> {
         let mut size = CONNECTIONS.size.scale(limits.connections, CONNECTIONS_MAX);
-        // Only whole halves of the reserve can be used.
+        // The reserve is split evenly between operators and heartbeats, so an odd unit could never be used.
         size.reserve -= size.reserve % 2;
 
         let permits = Arc::new(Semaphore::new(limits.connections));
@@ -225,7 +227,8 @@ impl Connection {
         activity.requests += 1;
         activity.served += 1;
         if activity.claims.is_empty() {
-            // Move to the end of the idle queue, so that the request gate has time to authenticate the request.
+            // Move the connection to the end of the idle queue, so that it is not closed before its request is
+            // authenticated.
             self.set_idle(&mut activity);
         }
 
@@ -238,7 +241,7 @@ impl Connection {
         ClientConnection(Arc::new(move |holder| connection.upgrade().map_or(Ok(()), |open| open.count_against(holder))))
     }
 
-    /// Creates the handle with which the request gate closes the connection when its client has stopped reading.
+    /// Creates the handle with which the API closes the connection when its client has stopped reading.
     pub(crate) fn create_closer(&self) -> Disconnect {
         let closer = Arc::clone(&self.closer);
         Disconnect(Arc::new(move || closer.notify_one()))

@@ -1,8 +1,9 @@
 //! [`HeaderLimit`]: limits the memory for headers, independently of the protocol.
 //!
 //! Headers may be large, and a client is authenticated only after its header was received. So only a few connections at
-//! a time may send more than a small header, each with a *claim* on a shared pool. The others wait for a claim. Each
-//! client address has a share of the pool.
+//! a time may send more than a small header. Each needs a *claim*: one slot of a *pool* that all connections share. The
+//! other connections wait for a slot. Slots count against a *holder*, here the client's address, so that one address
+//! cannot take them all.
 
 use std::io;
 use std::net::IpAddr;

@@ -30,5 +30,6 @@ mod root_rotation;
 pub use self::assemble::api_only::run as run_api_only;
 pub use self::assemble::run as run_replica;
 
-/// The resource pools that this crate opens.
+/// The resource pools of this crate. A *pool* is a limited resource, such as connections, of which each tenant or
+/// client address is guaranteed a part.
 pub const POOLS: &[quilt_shares::PoolSpec] = &[connections::CONNECTIONS, connections::LARGE_HEADERS];

@@ -51,7 +51,7 @@ pub(crate) struct RootRotation {
     file: Arc<Mutex<KeyFile>>,
     /// Whether this replica has created the first key, at its first start.
     has_created_key: bool,
-    /// How long after its sealing a write can still be committed.
+    /// For how long after its data was sealed a write can still be committed.
     write_deadline: Duration,
     /// The latest fingerprints that each replica has reported to this replica as its leader.
     reports: Mutex<BTreeMap<u64, Vec<String>>>,
@@ -88,8 +88,8 @@ impl RootRotation {
         tokio::join!(Box::pin(lead), Box::pin(repeat(|| this.follow_state())));
     }
 
-    /// Returns the alarm about an unsaved key or a stuck rotation. Only the leader raises it, since it concerns the
-    /// whole control plane.
+    /// Returns the alarm about a root key that no operator has exported, or about a stuck rotation. Only the leader
+    /// raises it, since it concerns the whole control plane.
     pub(crate) fn alarm(&self) -> Option<String> {
         self.replica.leadership().borrow().held()?;
         let record = Roster::root_key(&self.replica.own_view()).ok()??;
@@ -225,8 +225,9 @@ impl RootRotation {
         is_wanted: impl Fn(&[String]) -> bool,
     ) -> anyhow::Result<()> {
         loop {
-            // The reports are read before the roster. A replica that is not in the roster yet will then join through a
-            // replica that has the key.
+            // The reports are read before the roster, the replicated list of members and joining replicas. A replica
+            // that is not in the roster yet joins after these reports were made, so it gets its keys from a replica
+            // that has the new key.
             let reports = self.reports.lock().clone();
             let entries = Roster::entries(&self.replica.read(Consistency::Linearizable, DEADLINE).await?)?;
             let mut missing: BTreeSet<u64> = self.replica.status().members.iter().map(|member| member.id.0).collect();

@@ -1,5 +1,5 @@
 //! Builds the report that a replica sends to its peers about itself, for `quiltd status`: its version, free disk space,
-//! certificates, alarms and restart state.
+//! certificates, alarms, and its state in a rolling restart.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -25,7 +25,7 @@ use tokio::runtime::{Handle, Runtime};
 
 use crate::connections::ConnectionLimits;
 
-/// How many repairs in a row are tried before the disk is considered broken.
+/// How many *repairs* (restarts after corrupt data was found) in a row are tried before the disk is considered broken.
 const REPAIRS_MAX: u32 = 3;
 
 /// After this time without corruption, repairs are counted from zero again.
@@ -43,8 +43,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn run(options: &Options) -> anyhow::Result<()> {
     quilt_host::restart::program::locate();
     let connections = ConnectionLimits::with_resources(machine::raise_open_files(), memory::limit_bytes(options));
-    // The request gate parses long requests on the blocking threads of this runtime. Controllers use them too, because
-    // the objects that they read can be as large.
+    // The API parses long requests on the blocking threads of this runtime. Controllers use these threads too, because
+    // the objects that they read can be as large as such a request.
     let parsers = tokio::runtime::Builder::new_current_thread().thread_name("parse").build()?;
     let controllers = start_controller_threads()?;
 

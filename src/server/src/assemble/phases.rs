@@ -60,19 +60,20 @@ pub(super) async fn serve(
     let peer_listener = ports::bind(options.peer.listen, "--peer-listen").await?;
 
     let hold = LevelHold::default();
-    // With existing data, the feature level rises only when `Restarts` allows it.
+    // The *feature level* decides which features replicas may write to their data. With existing data, it rises only
+    // when `Restarts` allows it, since an earlier release may have to read that data again.
     hold.set(!matches!(Home::identity_of(&options.data_dir), Ok(None)));
     let home = open_data_dir(options, &identity)?;
 
-    // A repair may wait for peers indefinitely. Close the ports meanwhile, so that clients turn to another replica at
-    // once.
+    // Corrupt data is repaired from the peers, which may take indefinitely long. Close the ports meanwhile, so that
+    // clients turn to another replica at once.
     let mut listeners = Some(listeners);
     if home.snapshots.missing().is_some() || home.log.loss().is_some() {
         drop(listeners.take());
     }
 
-    // The wait for Raft to open and the wait for the end share this future, because a signal is lost while nothing
-    // listens for it.
+    // The wait for Raft to open and the later wait for the replica's end share this future, because a signal is lost
+    // while nothing listens for it.
     let mut terminated = std::pin::pin!(termination());
     let opened = open_replica(options, &identity, &home, &hold, peer_listener, terminated.as_mut()).await?;
     let Some(replica) = opened else { return Ok(()) };
@@ -176,7 +177,8 @@ async fn open_replica(
         () = terminated => return Ok(None),
     };
 
-    // Check the root key again: the Raft log may have had entries that the stored state lacked.
+    // Check again that the root key (the encryption key) matches the state: the Raft log may have had entries that the
+    // stored state lacked.
     let checked = identity.root_key.check(&replica.own_view(), &options.data_dir);
     if let Err(error) = checked {
         replica.shutdown().await;
@@ -294,7 +296,8 @@ fn start_database_monitor(
     monitor
 }
 
-/// Starts the background tasks of the API, such as creating the first objects, admitting replicas and applying add-ons.
+/// Starts the background tasks of the API, such as creating the first objects, adding joining replicas to Raft and
+/// applying add-ons.
 fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaIdentity, api: &Arc<Api>) {
     let replica = &api.replica;
     let data_dir = &options.data_dir;

@@ -1,4 +1,4 @@
-//! Saves the state of a reverted data directory before the repair replaces it.
+//! Saves the state of a reverted data directory, before the replica repairs the directory with data from its peers.
 //!
 //! A directory counts as *reverted* if it lacks log entries that its replica has acknowledged, as an old copy does. The
 //! original directory also counts as reverted if an operator puts it back after the replica has run from an old copy.

@@ -33,9 +33,9 @@ impl ShutdownWatchdog {
     }
 }
 
-/// Keeps systemd's watchdog enabled while this value lives. The watchdog is disabled before and after, because a repair
-/// may wait for peers indefinitely, and because the process may execute another release, which need not send
-/// keep-alives.
+/// Keeps systemd's watchdog enabled while this value lives. The watchdog is disabled before and after, because
+/// repairing corrupt data may wait for peers indefinitely, and because the process may execute another release, which
+/// need not send keep-alives.
 pub(super) struct SystemdWatchdog {
     timeout: Duration,
 }

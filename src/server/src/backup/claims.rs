@@ -1,5 +1,7 @@
 //! [`ClaimAlarm`] periodically surveys which PersistentVolumeClaims lack a good backup. This file also turns the
 //! resulting report into the alarms of the status.
+//!
+//! A *round* is one periodic pass of the survey over the clusters.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -37,7 +37,7 @@ impl Place {
 pub(super) struct Job<'a> {
     pub(super) backups: &'a Backups,
     pub(super) settings: Settings,
-    /// The fingerprint of the root key, for the manifest of a new backup.
+    /// The fingerprint of the root key (the control plane's encryption key), for the manifest of a new backup.
     pub(super) root_key: Option<String>,
     pub(super) pace: &'a Pace,
 }
@@ -71,8 +71,8 @@ impl Job<'_> {
         }
     }
 
-    /// Lists the backups of this control plane. In the target, backups of another epoch are left out: a restore starts
-    /// a new epoch, and the original may still be running.
+    /// Lists the backups of this control plane. Each restore from a backup starts a new *epoch*. In the target, backups
+    /// of another epoch are left out, because the control plane that wrote them may still be running.
     pub(super) fn list_own(&self, place: Place) -> anyhow::Result<Vec<StoredBackup>> {
         let mut all = self.list(place)?;
         all.retain(|it| {

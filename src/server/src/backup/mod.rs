@@ -49,7 +49,8 @@ pub(crate) struct Backups {
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Returns the fingerprint of the root key, if the state confirms that it is the right key.
+/// Returns the fingerprint of the root key (the control plane's encryption key), if the state confirms that `key` is
+/// that key.
 pub(crate) fn confirm_root_key(view: &View, key: &RootKey) -> Result<Option<String>, RosterError> {
     let is_confirmed = Roster::match_root_key(view, key)? == KeyMatch::Same;
     Ok(is_confirmed.then(|| seal::fingerprint(key)))
@@ -77,7 +78,8 @@ impl Backups {
         self.progress.lock().status(self.now())
     }
 
-    /// Takes a verified backup on this replica's disk, at any feature level. `reason` becomes the end of its name.
+    /// Takes a verified backup on this replica's disk, whichever features the control plane has enabled so far.
+    /// `reason` becomes the end of the backup's name.
     pub(crate) async fn take_now(&self, reason: &str) -> anyhow::Result<StoredBackup> {
         let mut taken = self.take(reason, vec![Place::Disk]).await?;
         taken.backups.pop().with_context(|| taken.errors.concat())

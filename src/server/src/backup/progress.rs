@@ -5,7 +5,8 @@ use quilt_api_types::backups::{BackupStatus, Outcome, Schedule, StoredBackup};
 use quilt_host::backup_files::catalog::DAY_SECONDS;
 use quilt_objects::views::table::duration_text;
 
-/// The time after a start without backups. A replica that has just started, or keeps restarting, has other work to do.
+/// No backup is taken for this long after a start. A replica that has just started, or keeps restarting, has other work
+/// to do.
 const START_DELAY_SECONDS: u64 = 300;
 const RETRY_SECONDS: u64 = 300;
 
@@ -112,8 +113,8 @@ impl Progress {
         self.schedule.every_seconds > 0 && (step == Step::Local || (self.is_leader && self.schedule.target.is_some()))
     }
 
-    /// Whether a step should run now. Each period of wall time gets one backup. Followers are staggered within the
-    /// period, so that a majority stays fast.
+    /// Whether a step should run now. Each period of wall time gets one backup. Followers take theirs at different
+    /// times within the period, so that backups never slow down a majority of the replicas at once.
     pub(super) fn is_due(&self, step: Step, now: Now) -> bool {
         let track = &self.tracks[step as usize];
         let period = self.schedule.every_seconds;

@@ -1,6 +1,6 @@
-//! Makes the backup bucket read-only after a *rehearsal*, a trial restore. The restored control plane has the bucket of
-//! its original, and must change nothing in it. The restore leaves a marker file, which is deleted once the replicated
-//! settings say read-only.
+//! Makes the backup bucket read-only after a *rehearsal*, a trial restore. The restored control plane is configured
+//! with the same bucket as the control plane that took the backup, and must change nothing in it. The restore leaves a
+//! marker file, which is deleted once the replicated settings say read-only.
 
 use std::path::Path;
 use std::time::Duration;

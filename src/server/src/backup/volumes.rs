@@ -25,13 +25,14 @@ use serde::{Deserialize, Serialize};
 use super::settings::Settings;
 use super::{READ_TIMEOUT, rehearsal};
 
-/// The resource name of the secret's record, which is also the associated data for encrypting the secret.
+/// The resource name of the record that stores the secret in the replicated state. It is also the associated data for
+/// encrypting the secret.
 const RESOURCE: &str = BACKUP_SECRET;
 const DIRECTORY: &str = "volumes";
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Stored {
-    /// The secret, encrypted with the root key and in base64.
+    /// The secret, encrypted with the root key (the control plane's encryption key) and in base64.
     secret: String,
 }
 
@@ -110,7 +111,8 @@ impl VolumeStore {
     }
 
     fn is_read_only(&self) -> Result<bool, Problem> {
-        // The marker file of a rehearsal is deleted after the settings have changed, so the file is checked first.
+        // After a rehearsal (a trial restore), a marker file stands for "read-only" until the settings say so, and is
+        // then deleted. The file is checked first: in the other order, both checks could miss that change.
         Ok(rehearsal::is_pending(&self.data_dir) || self.read_settings()?.schedule.read_only_target.is_some())
     }
 

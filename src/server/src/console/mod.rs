@@ -33,8 +33,9 @@ const ORIGIN_WIDE_HEADERS: [&str; 9] = [
     "strict-transport-security",
 ];
 
-/// The paths that the console serves itself, for GET and HEAD. They are cheap enough to bypass the request gate, so an
-/// operator can still load the console while anonymous clients have used up their share.
+/// The paths that the console serves itself, for GET and HEAD. They are cheap enough to bypass the API's request
+/// limits, so an operator can still load the console while anonymous clients have exhausted the limit for requests
+/// without credentials.
 ///
 /// `cluster-tests/neighbours/pages.txt` is generated from this list, and the test of noisy neighbours needs a case for
 /// each entry.

@@ -16,13 +16,14 @@ use super::{FloatingAddress, PROBES, Serving};
 use crate::listener;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// The time between ARP announcements. They are repeated, because one may be lost, or be followed by an answer of the
-/// previous holder.
+/// The time between ARP announcements. They are repeated, because an announcement may be lost, or be overridden by a
+/// later ARP reply of the previous holder.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two checks of the interface, and before a retry after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The unanswered probes that are needed after a conflict, which take ten seconds. The other host may belong to another
-/// control plane, whose address is just moving.
+/// After another host was found using the address, this many ARP probes must go unanswered, which takes ten seconds.
+/// That host may belong to another control plane, which uses the same address and is just moving it between its
+/// replicas.
 const PROBES_AFTER_CONFLICT: u32 = 40;
 
 pub(super) struct Candidate<'a> {
@@ -77,7 +78,8 @@ impl Candidate<'_> {
             let other = interface.probe().await?;
             match (self.floating.ask_leader(self.address, None).await, other) {
                 (None, _) => sleep(CHECK_INTERVAL).await,
-                // Once a replica is named, an answer to the probe may come from that replica.
+                // Once the leader has named a holder, an answer to the ARP probe may come from that holder, and is no
+                // conflict.
                 (Some(choice), _) if choice.named.is_some() => break,
                 (Some(_), Some(in_use)) => return Err(in_use.into()),
                 (Some(_), None) => probes -= 1,

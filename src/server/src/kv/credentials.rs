@@ -57,7 +57,7 @@ impl Credentials {
         let view = view.map_err(|_| Status::unavailable("this replica has not caught up yet"))?;
 
         match authorize(&PresentedKeys::from_text(key, self.replica.cluster_time_ms()), &view)? {
-            // Only a key that cannot expire goes on to the cache.
+            // Only a key that cannot expire is cached.
             Some(AdminKey { bound: None, .. }) if !quilt_kube_api::authn::console_token::is_one(key) => {}
             Some(_) => return Ok(()),
             None => return self.check_linearizable(headers).await,

@@ -59,7 +59,7 @@ pub(crate) struct Services {
     /// `None` unless `--kv-api` is given.
     pub(crate) kv: Option<Kv>,
     pub(crate) console: Option<Console>,
-    /// The replica, whose leader and contact decide whether requests can still complete.
+    /// The replica. Requests can complete only while it has a leader and contact to a majority.
     pub(crate) replica: Replica,
 }
 

@@ -265,7 +265,9 @@ async fn floods_of_frames_end_their_connection() {
     }
 }
 
-/// The request is unfinished, so the stream's reset waits behind the response. See the profile of h2 in `Cargo.toml`.
+/// The server responds before the request has ended, and then resets the stream. The reset is queued behind the
+/// response, which the client does not read. A debug assertion of h2 panics if the client leaves then, so the
+/// workspace's `Cargo.toml` turns h2's debug assertions off.
 #[tokio::test]
 async fn a_client_can_leave_before_it_has_read_an_early_response() {
     const WINDOW_OF_8_BYTES: [u8; 6] = [0, 4, 0, 0, 0, 8];

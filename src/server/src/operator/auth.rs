@@ -23,9 +23,9 @@ use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
 /// needed most when there is no leader.
 const UNKNOWN_KEY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Middleware that charges a request with a known admin key to the resource pools of operators. Any other request is
-/// charged as anonymous. This grants no rights: each route checks the key itself, in a state that is recent enough for
-/// it.
+/// Middleware that counts a request with a known admin key against the resource limits of operators. Any other request
+/// counts against the limits of anonymous clients. This grants no rights: each route checks the key itself, in a state
+/// that is recent enough for that route.
 pub(super) async fn identify_operator(State(operator): State<Operator>, request: Request, next: Next) -> Response {
     let key = operator.presented_keys(request.headers()).authenticate_admin(&operator.api.replica.own_view());
     if matches!(key, Ok(Some(_))) {

@@ -125,7 +125,8 @@ pub(super) async fn retire_ca(State(operator): State<Operator>, headers: HeaderM
         return Err(Refusal::conflict(error, "the replica changes over within 10 s while it runs"));
     }
 
-    // Certificates that an operator has installed are not counted, but every replica has one for its peers.
+    // `total` leaves out certificates that an operator has installed. But every replica renews its own peer
+    // certificate, so a total below the number of members means that a replica has not reported.
     if total < members {
         let error = "some replicas do not report their certificates";
         return Err(Refusal::conflict(error, "start them, or remove those that will not return; see quiltd status"));

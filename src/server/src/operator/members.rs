@@ -83,8 +83,8 @@ pub(super) async fn remove(
         operator.roster.set_standing(id, Standing::Removed).await?;
     }
     replica.admin().remove(id).await?;
-    // The roster changes last, so that a removal that Raft refuses has no effect. Until now, Raft's membership has kept
-    // the ID from being used again.
+    // The roster changes last, so that a removal that Raft refuses has no effect. From here on the roster's entry keeps
+    // the ID from being used again, as Raft's membership did before.
     operator.roster.set_standing(id, Standing::Removed).await?;
 
     Ok(Json(SUCCESS))

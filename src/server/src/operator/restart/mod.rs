@@ -1,8 +1,9 @@
 //! The operator routes for rolling restarts, and the middleware that asks an agent to restart in the response to its
 //! heartbeat.
 //!
-//! Every replica keeps its own copy of the restart state: the current *roll* (rolling restart) and the *hold* that
-//! keeps the feature level from rising. Replicas merge each other's copies, outside the Raft log.
+//! Every replica keeps its own copy of the restart state: the current *roll* (rolling restart) and the *hold*. A hold
+//! keeps the replicas from raising their *feature level*, that is, from writing data that the previous release cannot
+//! read. Replicas merge each other's copies, outside the Raft log.
 
 mod stored;
 mod worker;
@@ -81,7 +82,7 @@ async fn read_agents(view: View) -> Result<Vec<Agent>, ReadError> {
 }
 
 /// Middleware around the Quilt API that adds the restart header to the response to a heartbeat, if that node's agent is
-/// in the current batch.
+/// among those that the roll is restarting now.
 pub(crate) async fn ask_agent(State(restarts): State<Arc<Restarts>>, request: Request, next: Next) -> Response {
     let node = request.uri().path().strip_suffix("/heartbeat").and_then(|path| path.rsplit('/').next());
     let asked = node.and_then(|node| HeaderValue::try_from(restarts.request_for(node)?).ok());

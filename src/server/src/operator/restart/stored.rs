@@ -1,5 +1,6 @@
 //! [`StateFile`] keeps a replica's copy of the restart state in its data directory: the current *roll* (rolling
-//! restart), and the *hold* that keeps the feature level from rising.
+//! restart), and the *hold*. A hold keeps the replicas from raising their *feature level*, that is, from writing data
+//! that the previous release cannot read.
 
 use std::path::PathBuf;
 
