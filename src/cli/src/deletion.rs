@@ -157,7 +157,7 @@ impl Deletion {
         connection.execute(&Method::DELETE, &format!("{}/{id}{query}", D::COLLECTION), &())?;
         output::note(&format!("{kind} '{word}' deleted{for_good}"));
 
-        // The deletion has succeeded, whatever becomes of this request.
+        // The deletion has succeeded, so a failure to list the deleted entries afterwards is ignored.
         if for_good.is_empty()
             && let Ok(after) = fetch::<D>(connection)
         {
@@ -194,7 +194,8 @@ impl Deletion {
     }
 }
 
-/// Says how to undo the deletion of `id`, and which earlier deletions are no longer kept in order to make room.
+/// Says how to undo the deletion of `id`, and which clusters or tenants that were deleted earlier have been dropped for
+/// good to make room for it.
 fn report_kept(kind: &str, id: &str, before: &[DeletedCluster], after: &[DeletedCluster]) {
     let find = |id: &str| after.iter().find(|kept| kept.id == id);
     if let Some(kept) = find(id) {

@@ -1,9 +1,9 @@
 //! `quiltd exec-credential`: the `exec` plugin of a kubeconfig made with `--failover`. It starts `quiltd proxy` at the
 //! address of the kubeconfig's server.
 //!
-//! client-go runs no plugin for a user with a token or a certificate. So the credential is in the plugin's environment,
-//! and the plugin hands it back. It lets it expire before the proxy would stop, so that a client that stays runs the
-//! plugin again.
+//! client-go runs no plugin for a user with a token or a certificate. So the kubeconfig passes the credential in the
+//! plugin's environment, and the plugin prints it back. The plugin sets the credential to expire before the idle proxy
+//! would stop, so that a long-running client runs the plugin again.
 
 use std::ffi::OsString;
 use std::io::{Read, Write};

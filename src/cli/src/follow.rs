@@ -1,10 +1,10 @@
 //! [`Follower`]: reads a document of the Quilt API each time that it may have changed.
 //!
-//! The Quilt API has no watch. Polling it would make a replica read all Pods of the cluster each time, also while nothing
-//! changes. Kubernetes watches of the objects in the document cost a replica nothing until one of them changes, so
-//! they say when to read. Their events are not evaluated: each is only a reason to read the document again. So what is
-//! shown is always what the Quilt API answers, and nothing is missed or repeated after a change of replica, because the
-//! next read shows the difference.
+//! The Quilt API has no watch. Polling it would make a replica read all Pods of the cluster each time, even while
+//! nothing changes. Kubernetes watches of the objects in the document cost a replica nothing until an object changes,
+//! so they say when to read. Their events are not evaluated: each is only a reason to read the document again. So what
+//! is shown is always what the Quilt API answers. Nothing is missed or repeated after a failover to another replica,
+//! because the next read shows the difference.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +18,8 @@ use crate::scope::{METADATA, TenantCluster};
 /// The query of a watch that sends only the changes from now on.
 const WATCH: &str = "watch=true&sendInitialEvents=false&resourceVersionMatch=NotOlderThan";
 
-/// Changes come in bursts, so a read waits for this many times as long as the last one took. Then a follower takes at
-/// most a fifth of a replica's time for such reads, however large the cluster is.
+/// Changes come in bursts, so each read waits for this many times as long as the previous read took. A `Follower` then
+/// keeps a replica busy for at most a fifth of the time, however large the cluster is.
 const PAUSE_PER_READ: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);

@@ -152,7 +152,8 @@ impl Cli {
     }
 }
 
-/// Runs this process: its command, or the program that it stands in for.
+/// Runs this process: its `quiltd` command or, if it was started under the name `etcd` or `kube-apiserver`, the
+/// imitation of that program.
 #[must_use]
 pub fn run(servers: Servers) -> ExitCode {
     // A keeper, the process that supervises one container for the agent, has that container's environment. QUILTD_*

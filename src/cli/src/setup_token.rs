@@ -1,5 +1,5 @@
-//! [`SetupToken`]: one line with all that a replica, a node or a person needs to find a control plane, to trust it, and to
-//! be admitted.
+//! [`SetupToken`]: one line with all that a replica, a node or a person needs to find a control plane, to trust it, and
+//! to join it or log in.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -279,7 +279,7 @@ mod tests {
         }
     }
 
-    /// Wherever the line is broken it is read, and wherever it is cut it is refused.
+    /// A token is accepted with a line break at any position, and refused if it is truncated at any position.
     #[test]
     fn tokens_are_read_as_people_pass_them_on() {
         let token = token("https://10.0.0.1:6443");

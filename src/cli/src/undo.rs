@@ -1,4 +1,5 @@
-//! `quiltd undo`: lists the last commands of a cluster, and takes one back.
+//! `quiltd undo`: lists the last commands of a cluster, and takes one back. A *command* is all the writes of one run of
+//! a program, such as kubectl or Helm.
 
 use clap::builder::NonEmptyStringValueParser;
 use quilt_api_types::history::{Command, Commands, CommandsQuery};

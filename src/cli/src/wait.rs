@@ -17,7 +17,7 @@ use crate::listing::Resource;
 use crate::placement::Placements;
 use crate::scope::{TenantCluster, items};
 
-/// How long all replicas must run: a command that fails at once runs for a moment too.
+/// How long all replicas of the workload must have run, because even a container that fails at once runs for a moment.
 const RUNS_FOR: Duration = Duration::from_secs(1);
 /// How long a replica may be down before the wait fails. An agent restarts containers, and a container that waits for
 /// another may need a restart.
@@ -86,7 +86,8 @@ async fn follow_workload(cluster: &TenantCluster, id: &str, generation: u64) -> 
             reported = report;
         }
 
-        // Until a replica with a new spec has a node, the old one is shown.
+        // Until a replica with the new spec has a node, the workload's status shows the old replica, so the Pods are
+        // checked too.
         if progress == Progress::Starts || are_replaced(&cluster.metadata(&pods).await?) {
             continue;
         }

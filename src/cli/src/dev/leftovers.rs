@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::dev::layout::agent_dir;
 use crate::dev::network::{Network, NetworkOwner};
 
-/// How long a killed agent may hold its directory.
+/// How long to wait for a killed agent to release the lock on its data directory.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 

@@ -250,8 +250,9 @@ fn check_running(layout: &Layout, supervisor: &mut Supervisor) -> anyhow::Result
 /// Creates a join token. Every agent without an identity uses it once.
 async fn join_token(client: &reqwest::Client, layout: &Layout, agents: u16) -> anyhow::Result<String> {
     let api = &layout.replicas.first().context("there is a first replica")?.api;
-    // A token of its own leaves the request limits of the tenant's key to the user. This request also waits for the
-    // first feature level.
+    // Use a new token of the tenant, so that no request counts against the rate limit of the tenant's key, which the
+    // user will use. This request also waits until the new control plane has enabled its features (its first *feature
+    // level*).
     let issue = client.post(format!("{api}/api/admin/tenants/default/tokens"));
     let tenant: Token = create_token(issue.header("x-quilt-admin-key", &layout.keys.admin_token)).await?;
 

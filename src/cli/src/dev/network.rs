@@ -6,8 +6,8 @@
 //!                  └─ quiltdev0-2 ── eth0 10.241.0.2   node-2
 //! ```
 //!
-//! The number of a network decides its subnet and all names. Its directory is locked while its `quiltd dev` runs. Agents
-//! share the machine's mounts, so that a restarted one sees those of its containerd.
+//! The number of a network decides its subnet and all names. Its directory is locked while its `quiltd dev` runs.
+//! Agents share the machine's mount namespace, so that a restarted agent sees the mounts that its containerd has made.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};

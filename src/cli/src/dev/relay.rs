@@ -1,6 +1,6 @@
 //! Makes servers on this machine's loopback addresses answer at the same addresses in an agent's network namespace: the
 //! replicas, a resolver such as 127.0.0.53, an HTTP proxy, a registry. So the replicas stay on loopback, and
-//! `/etc/resolv.conf` and the proxy variables hold as they are. No firewall is in the way of a relay.
+//! `/etc/resolv.conf` and the proxy variables work unchanged. No firewall is in the way of a relay.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -50,8 +50,8 @@ pub(crate) fn start(layout: &Layout, registries_file: Option<&Path>) -> anyhow::
 
         for (listener, server) in listeners.into_iter().zip(&servers) {
             listener.set_nonblocking(true)?;
-            // The connection is accepted before a replica turns out to be down. So the other replicas, which give the
-            // same answers, stand in for it.
+            // The relay accepts a connection before it knows whether the replica is down. So it falls back to the other
+            // replicas, which give the same answers.
             let others = if replicas.contains(server) { replicas.as_slice() } else { &[] };
             let targets = std::iter::once(server).chain(others).copied().collect();
             tokio::spawn(relay_connections(TcpListener::from_std(listener)?, targets));

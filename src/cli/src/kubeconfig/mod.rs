@@ -1,5 +1,8 @@
 //! `quiltd kubeconfig`: prints a kubeconfig, also with a new client certificate for a user, or with a proxy that fails
 //! over between the replicas.
+//!
+//! The control plane's *shared name* is a DNS name or IP address that an operator has set for all replicas, such as
+//! that of a load balancer.
 
 pub(crate) mod text;
 

@@ -86,7 +86,7 @@ impl Login {
         let context = self.context.clone().or_else(stored::current_context);
         let context = context.as_deref().unwrap_or(stored::FIRST_CONTEXT);
 
-        // A token works once, so all that can fail comes before it is used.
+        // A login token works only once, so every step that can fail comes before the token is used.
         let mut kubeconfig = UserKubeconfig::open(self.kubeconfig.clone())?;
         let directory = stored::directory(context)?;
         files::private_dir(&directory)?;

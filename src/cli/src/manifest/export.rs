@@ -1,4 +1,5 @@
-//! `quiltd export`: prints the objects of an application so that they can be applied again.
+//! `quiltd export`: prints the objects of an *application*, a named set of objects that were applied together, so that
+//! they can be applied again.
 
 use quilt_api_types::manifests::{self, ExportedManifest};
 use quilt_host::output;

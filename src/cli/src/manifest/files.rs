@@ -68,8 +68,8 @@ impl Manifest {
             objects.extend(found.into_iter().map(|document| document.parsed.value));
         }
 
-        // The server parses the joined text, and `--prune` would delete an object that got lost in it. So check that
-        // none has.
+        // The server parses the joined text, and `--prune` would delete an object that the joining has lost. So check
+        // that the joined text has every object.
         let read = manifest::read(&joined.text)?;
         let is_same = read.iter().map(|document| &document.parsed.value).eq(&objects);
         anyhow::ensure!(is_same, "these files cannot be read as one text: pass them one by one");

@@ -1,4 +1,5 @@
-//! [`Backup`]: a backup in a file or a bucket, and what a replica needs from it besides the data.
+//! [`Backup`]: a backup in a file or a bucket, and what a replica needs from it besides the data. The *root key* is the
+//! control plane's key that encrypts backups and sensitive data.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -61,8 +62,8 @@ pub(super) fn read_key(file: &Path) -> anyhow::Result<KeyFile> {
     KeyFile::parse(file, &input::read(file)?)
 }
 
-/// Returns the newest of the backups at `place`. Fails unless all are from one control plane and one line of its
-/// history.
+/// Returns the newest of the backups at `place`. Fails if they are from several control planes, or from copies of one
+/// control plane that ran at the same time.
 fn choose_newest(place: &Path, all: &[StoredBackup]) -> anyhow::Result<PathBuf> {
     let place = place.display();
     let newest = all.last().ok_or_else(|| Failure::NotFound(format!("'{place}' has no scheduled backups")));

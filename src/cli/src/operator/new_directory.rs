@@ -19,7 +19,8 @@ use super::backup::{Backup, Contents};
 use crate::init::UNIT;
 use crate::server::{LISTEN, PEER_LISTEN, reachable};
 
-/// The variables of `server.env` that belong to a former replica, and are dropped when the directory gets a new one.
+/// The variables of `server.env` that belong to a former replica, and are dropped when the directory gets a new
+/// replica.
 const OF_FORMER_REPLICA: [&str; 4] =
     ["QUILTD_ID", "QUILTD_INITIAL_CLUSTER", "QUILTD_JOIN", "QUILTD_REPLICA_TOKEN_FILE"];
 

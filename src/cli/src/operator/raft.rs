@@ -199,8 +199,8 @@ fn effect(status: &Status, id: u64, verb: &str) -> String {
     }
 }
 
-/// Counts the voters that serve and that a majority does not need, once `leaving` has lost its vote.
-/// Returns `None` if those that serve are no majority.
+/// Counts how many more voters may fail without losing the majority, once `leaving` has lost its vote. Returns `None`
+/// if the voters that respond and are ready are no majority.
 fn count_tolerated_failures(status: &Status, leaving: Option<u64>) -> Option<usize> {
     let voters = status.members.iter().filter(|member| member.voter && Some(member.id) != leaving);
     let majority = voters.clone().count() / 2 + 1;

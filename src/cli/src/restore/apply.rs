@@ -1,5 +1,7 @@
 //! Carries out a restore or an undo: shows its plan, asks for confirmation, executes the plan, and reports what could
 //! not be restored.
+//!
+//! An *undo* takes back one *command*: all the writes of one run of a program, such as kubectl or Helm.
 
 use std::time::Duration;
 

@@ -76,8 +76,8 @@ impl Restore {
         let new = self.copy_settings(source, name);
         let (cluster, mut done, data) = create_clone(&connection, &session, &new, &request, data.as_ref()).await?;
 
-        // The control plane does not know that the data of the claims follows, so its notes that they are empty are
-        // dropped.
+        // The server's plan notes that the PersistentVolumeClaims will be empty, since it does not know that this
+        // command fills them from backups afterwards. Drop those notes.
         let is_outdated =
             |note: &str| note.starts_with("The contents of volumes") || note.ends_with("without the data");
         for notes in done.changes.iter_mut().map(|change| &mut change.notes).chain([&mut done.notes]) {

@@ -1,4 +1,5 @@
-//! Finds the change whose command `quiltd restore` undoes if it has no `--at`.
+//! Finds the last change in a cluster's history. Without `--at`, `quiltd restore` undoes the command (one run of a
+//! program, such as kubectl) that made this change.
 
 use quilt_api_types::history::{Action, HistoryQuery, ObjectChange};
 use quilt_api_types::restore::RestoreRequest;
@@ -17,8 +18,8 @@ const SYSTEM_USERS: [&str; 4] = ["system:control-plane", "system:controller:", "
 pub(super) async fn find(cluster: &TenantCluster, request: &RestoreRequest) -> anyhow::Result<ObjectChange> {
     let namespace = request.namespace.clone().or_else(|| Some("default".into()));
     if request.resource.is_none() {
-        // The deletion of the namespace comes first, because programs still write in a namespace while it is being
-        // deleted.
+        // If the namespace was deleted, choose that deletion. It need not be the last change, because programs still
+        // write in a namespace while it is being deleted.
         let itself =
             HistoryQuery { resource: Some("namespaces".into()), name: namespace.clone(), ..HistoryQuery::default() };
         match search(cluster, itself).await {

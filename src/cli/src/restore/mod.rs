@@ -1,5 +1,7 @@
 //! `quiltd restore`: takes back the last command, goes back to an earlier point, restores one cluster from a backup, or
 //! clones a cluster. This file has the command line and the restore within an existing cluster.
+//!
+//! A *command* in the cluster's history is all the writes of one run of a program, such as kubectl or Helm.
 
 mod apply;
 mod clone;
@@ -27,7 +29,7 @@ use crate::format::Output;
 use crate::history::parse_object;
 use crate::scope::{Scope, is_missing};
 
-/// The extra time that the server may need to read or admit the objects of a large cluster.
+/// The extra time that the server may need to read the objects of a large cluster, or to run admission on them.
 const SERVER_TIME: Duration = Duration::from_secs(300);
 
 /// Go back to an earlier point, restore one cluster from a backup, or clone it, while the control plane serves.

@@ -97,7 +97,8 @@ impl Host {
             stored.as_ref().map(|stored| (stored, &node_draft)),
         )?;
 
-        // The node is checked first: a range cannot be changed once the replica runs.
+        // The node is checked first, because it may conflict with the Pod address range, which cannot be changed once
+        // the replica runs.
         let runtime = self.check_node(&node, &mut node_draft, stored.as_ref())?;
         if runtime == RuntimeKind::Cri && stored.is_none() && !is_replica {
             check_pod_network(token.as_ref(), &replica_draft)?;

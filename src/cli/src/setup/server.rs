@@ -117,8 +117,8 @@ pub(super) fn start(
         join(draft, token, reached.url)?;
     }
 
-    // The data of a running replica keeps its owner, since a replica that runs as root would write further files.
-    // systemd changes their owner at the next start.
+    // While the replica runs, the ownership of its data directory is not changed: a replica that runs as root would
+    // create further files that root owns. systemd changes the ownership at the next start.
     let mut own = if was_running { Vec::new() } else { vec![data_dir] };
     if let Some(directory) = audit_directory(settings).filter(|directory| !directory.exists()) {
         service::create_shared_dir(directory)?;
@@ -140,7 +140,8 @@ pub(super) fn start(
 
     let url = own_url(settings)?;
     let paths = ReplicaFiles::new(data_dir);
-    // A replica with data may be the first of several to start, and cannot be ready then.
+    // A replica that has data may be the first of several to start, and cannot become ready without the others. So only
+    // wait until it is alive.
     let check = if owner.is_some() && token.is_none() { "livez" } else { "readyz" };
     let has_fixed_address = settings.value("peer-advertise").is_some();
     let lost = if has_fixed_address { None } else { owner.as_ref().and_then(find_lost_address) };

@@ -205,7 +205,8 @@ pub(super) fn give_to_user(directories: &[&Path]) -> anyhow::Result<()> {
     directories.iter().try_for_each(|directory| change_owner(directory, &format!("{USER}:")))
 }
 
-/// Gives what root has written into a replica's directory to the owner of that, whose service could not open it.
+/// Gives the files that root has written into a replica's data directory to the directory's owner. The service runs as
+/// that user, and could not open them otherwise.
 pub(crate) fn restore_owner(data_dir: &Path) -> anyhow::Result<()> {
     let is_needed = rustix::process::geteuid().is_root() && ReplicaFiles::new(data_dir).bootstrap().exists();
     match std::fs::metadata(data_dir) {

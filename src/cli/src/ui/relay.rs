@@ -1,5 +1,6 @@
-//! [`Relay`]: the server of `quiltd ui`. It passes plain HTTP on loopback to a replica that is ready. Every user of the host
-//! can connect, so it sends its key only for a login with a one-time code.
+//! [`Relay`]: the server of `quiltd ui`. It passes plain HTTP on loopback to a replica that is ready. Every user of the
+//! host can connect, so the relay adds the API key of the user who started it only to a login request that has a valid
+//! one-time code.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -136,8 +137,8 @@ impl Relay {
         }
     }
 
-    /// Passes a replica's response on to the browser, as a stream or a WebSocket. Either ends when the replica is given
-    /// up, so that the page connects again.
+    /// Passes a replica's response on to the browser, as a stream or a WebSocket. Either ends when the relay stops
+    /// using that replica, so that the page connects again.
     fn respond(&self, replica: Arc<Replica>, answer: reqwest::Response, upgrade: Option<OnUpgrade>) -> Response {
         let status = answer.status();
         let headers = end_to_end(answer.headers().clone());

@@ -198,7 +198,8 @@ async fn rebalance(cluster: &TenantCluster, workloads: &[Verbatim<workloads::Wor
     for workload in workloads {
         let path = cluster.route(&format!("workloads/{}/rebalance", workload.id));
         let Moves { moved, .. } = cluster.session.request(&Method::POST, &path, &()).await?;
-        // The moves are only requested now, and those of an earlier request may be under way.
+        // The placements move only after this request has returned, and moves from an earlier request may still be
+        // under way.
         output::note(&match moved {
             0 => format!("workload {}: no further placement has to move", quoted_name(workload)),
             1 => format!("workload {}: 1 placement moves", quoted_name(workload)),

@@ -111,7 +111,7 @@ impl SpecFlags {
         let mut spec = self.file.as_deref().map(spec_of_file).transpose()?.unwrap_or_default();
 
         let gpus = self.gpu.or_else(|| (!self.gpu_id.is_empty()).then_some(self.gpu_id.len() as u64));
-        // Without IDs, those of an earlier spec no longer count.
+        // `--gpu` without `--gpu-id` removes the GPU IDs of the earlier spec.
         let gpu_ids = if self.gpu_id.is_empty() { Value::Null } else { json!(self.gpu_id) };
         let given = [
             (field!(NewWorkload.image), self.image.as_ref().map(|image| json!(image))),

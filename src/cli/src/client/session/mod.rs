@@ -26,8 +26,8 @@ const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The longest that a request waits until the limits of its user allow it again.
 const LIMITED_MAX: Duration = Duration::from_secs(120);
-/// How long a tenant's token for reads is valid. A token for writes gets the longest time, because what it creates
-/// expires with it.
+/// How long a tenant's token for reads is valid. A token for writes gets the longest time, because credentials that are
+/// created with a token expire with that token.
 const READ_TOKEN_TTL: Duration = Duration::from_secs(600);
 const WRITE_TOKEN_TTL: Duration = Duration::from_secs(86_400);
 /// The route of the status. Its response is the view of the replica that is asked, which need not be ready.
@@ -66,8 +66,9 @@ pub(crate) struct Session {
     tenant_token: RefCell<Option<(String, Instant)>>,
 }
 
-/// Whether a request must carry the admin key itself, and not a tenant's token that stands in for it. A join token is
-/// revoked with the key that creates it, and the history has to name who has changed a workload.
+/// Whether a request must carry the admin key itself, and not a temporary tenant token that was obtained with it. This
+/// holds for join tokens, which are revoked together with the credential that created them, and for changes of
+/// workloads, whose author the cluster's history has to name.
 fn needs_own_key(method: &Method, path: &str) -> bool {
     if !is_quilt_route(path) {
         return false;
@@ -262,15 +263,15 @@ impl Session {
         let needs_own_key = needs_own_key(method, path);
         let key = if needs_own_key { self.connection.key(path)? } else { self.choose_key(method, path).await? };
 
-        // By this idempotency key a replica recognizes a request that another one has executed, so it can be sent
-        // again.
+        // By this idempotency key a replica recognizes a request that another replica has executed, so the request can
+        // safely be sent again.
         let id = (*method == Method::POST && is_quilt_route(path)).then(|| uuid::Uuid::new_v4().to_string());
         let is_repeatable =
             *method == Method::GET || id.is_some() || path == self.tokens_path() || path.ends_with(RESTORE);
 
         let mut tried = Vec::new();
-        // These are the outcome if no other replica does better. A refusal is preferred, since it says more than a
-        // failure to connect.
+        // One of these errors is returned if no replica serves the request. A refusal is preferred, since it says more
+        // than a failure to connect.
         let mut refusal = None;
         let mut failure = None;
         loop {

@@ -16,7 +16,8 @@ const HANGS: &str = "hangs";
 /// The connection is closed without a response.
 const DIES: &str = "dies";
 
-/// A server with one answer for probes and one for requests, and the number of requests that it has received.
+/// Starts a server with one answer for the session's readiness probes and one for requests. Returns its URL, and a
+/// counter of the requests that it has received.
 async fn server(probe: &'static str, request: &'static str) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let url = format!("http://{}", listener.local_addr().expect("bound"));
@@ -79,7 +80,8 @@ async fn a_request_is_repeated_only_if_that_is_safe() {
         let (second, at_second) = server(OK, OK).await;
         let session = session(&[&first, &second]);
         if expected[0] == 1 {
-            // On a busy host the second one might otherwise answer its probe first.
+            // Make the session choose the first server. On a busy host the second server might otherwise answer its
+            // probe first.
             let others = [session.replicas.choose(&[], FRESH).await.expect("responds")];
             if others[0].url == second {
                 session.replicas.choose(&others, FRESH).await.expect("responds");

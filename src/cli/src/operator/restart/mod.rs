@@ -1,8 +1,8 @@
 //! `quiltd operator restart`: a rolling restart, or *roll*, of all replicas and optionally all agents.
 //!
 //! The command shows the plan, hands it to the replicas, and follows their progress. The replicas carry out the plan by
-//! themselves. A *hold* keeps the feature level from rising afterwards, so that the earlier release can still read the
-//! data.
+//! themselves. The *feature level* decides which features the replicas may write to their data. A *hold* keeps it from
+//! rising after the roll, so that the earlier release can still read the data.
 
 pub(super) mod finalize;
 mod follow;
@@ -215,7 +215,7 @@ fn refuse_running(roll: Option<&Roll>) -> anyhow::Result<()> {
 
 /// Fails if a replica that has yet to restart runs a release that cannot restart on request.
 fn refuse_outdated_replica(roll: &Roll, status: &Status) -> anyhow::Result<()> {
-    // Every release that can restart on request reports the instance of its process.
+    // Every release that can restart on request reports an `instance`, which identifies its running process.
     let outdated = roll.replicas.iter().find(|step| !step.is_done && step.instance.is_none());
     let Some(member) = outdated.and_then(|step| plan::find_member(status, step.id)) else { return Ok(()) };
 
@@ -231,7 +231,8 @@ fn require_unfinished(roll: Option<Roll>, verb: &str) -> anyhow::Result<Roll> {
     })
 }
 
-/// Returns the unfinished roll. One that has stopped gets a new attempt, which forgets the last batch of agents.
+/// Returns the unfinished roll. If the roll has stopped, this begins a new attempt, which forgets which agents were
+/// being restarted.
 fn resume_roll(last: Option<Roll>, status: &Status) -> anyhow::Result<Roll> {
     let mut roll = require_unfinished(last, "resume")?;
     if roll.stopped.take().is_some() {

@@ -159,7 +159,7 @@ impl Volume {
     async fn list_deleted(&self, namespace: Option<&str>, claim: Option<&str>) -> anyhow::Result<Catalog> {
         let query = [("namespace", namespace), ("claim", claim), ("deleted", Some("true"))];
         let bucket = list_backups(&self.scope.connection, &self.find_id().await?, &query).await?;
-        // Release 0.4.0 ignores the parameter, and names no repositories.
+        // Release 0.4.0 ignores the parameter `deleted`. It is recognised by its backups, which name no repository.
         if bucket.backups.iter().any(|backup| backup.repository.is_empty()) {
             return refuse_earlier_release();
         }
@@ -168,7 +168,7 @@ impl Volume {
 
     async fn read_catalog(&self, namespace: Option<&str>, claim: Option<&str>) -> anyhow::Result<Catalog> {
         let mut kept_volumes = match self.list_kept_volumes().await {
-            // The backups of a cluster outlive it.
+            // The cluster may have been deleted. Its backups outlive it, and are still listed.
             Err(error) if is_missing(&error) => Vec::new(),
             Err(error) => {
                 output::note(&format!("warning: kept volumes are not listed: {}", exit::first_line(&error)));
@@ -182,7 +182,8 @@ impl Volume {
         let query = [("namespace", namespace), ("claim", claim)];
         match list_backups(&self.scope.connection, &self.find_id().await?, &query).await {
             Ok(bucket) => Ok(Catalog { bucket, kept_volumes }),
-            // A kept volume needs no bucket. One that fails may have backups, so that stays an error.
+            // The former volumes that are kept for claims can be listed without a bucket. A temporary failure stays an
+            // error, because the bucket may have backups.
             Err(error) if !kept_volumes.is_empty() && !exit::is_temporary(&error) => {
                 output::note(&format!("warning: backups are not listed: {}", exit::first_line(&error)));
                 Ok(Catalog { kept_volumes, ..Catalog::default() })
@@ -236,8 +237,8 @@ impl Volume {
         let start = Instant::now();
         notes.show(&format!("waiting for node '{node}'"));
         loop {
-            // The node writes its answer before it removes the request. So the claim is read first, and the volume
-            // second.
+            // The node writes its answer to the PersistentVolume before it removes the request from the claim. The
+            // claim is read first, so that once the request is gone, the volume that is read next has the answer.
             let object = cluster
                 .read_object(&claim.path())
                 .await?

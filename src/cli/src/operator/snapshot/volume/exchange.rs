@@ -1,5 +1,6 @@
-//! [`Exchange`]: gives claims other data. It checks that their Pods can start again, fills and verifies new volumes, and only
-//! then switches all claims in one transaction. The former volumes are kept, so `quiltd undo` takes it back.
+//! [`Exchange`]: replaces the volumes of PersistentVolumeClaims (*claims*). It checks that their Pods can start again,
+//! fills and verifies new volumes, and only then switches all claims in one transaction. The former volumes are kept,
+//! so `quiltd undo` can switch back.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -134,7 +135,7 @@ impl<'a> Exchange<'a> {
         }
         wait_until_filled(self.cluster, volumes).await?;
 
-        // A fill can take hours, and the plan must still hold.
+        // Filling the volumes can take hours, so check that the plan is still valid.
         if !volumes.is_empty() {
             self.check_again().await?;
         }

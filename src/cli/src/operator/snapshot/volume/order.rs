@@ -1,6 +1,6 @@
 //! Restores a PersistentVolumeClaim that has neither a volume nor a Pod, and so cannot be given a node yet. An *order*
-//! is a ConfigMap that names the backup with which the claim's first volume begins. The claim has no data that this
-//! could harm.
+//! is a ConfigMap that names the backup from which the claim's first volume will be filled. The claim has no data that
+//! this could overwrite.
 
 use quilt_api_types::volume_backups::VolumeBackup;
 use quilt_values::field;

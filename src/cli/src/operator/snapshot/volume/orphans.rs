@@ -1,5 +1,5 @@
-//! `quiltd backup volume orphans`: lists, adopts and removes *orphans*, the directories on nodes that no claim has and
-//! that nothing deletes.
+//! `quiltd backup volume orphans`: lists, adopts and removes *orphans*: data directories on nodes that belong to no
+//! PersistentVolumeClaim and that nothing deletes. To *adopt* an orphan is to make it the volume of a claim.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

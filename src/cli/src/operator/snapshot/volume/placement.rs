@@ -1,5 +1,7 @@
-//! Chooses the node for new data. A volume binds its Pods to its node, so the scheduler's own rules decide, on a copy of the
-//! cluster in which the claims have no volumes yet. Data stays on its node if the Pods can start there again.
+//! Chooses the nodes for the new volumes of PersistentVolumeClaims (*claims*) that are being restored. A volume ties
+//! its Pods to its node, so the node has to suit those Pods. The scheduler's own rules decide that, on a copy of the
+//! cluster in which the claims have no volumes yet. A claim stays on its present node if its Pods can start there
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -114,7 +116,8 @@ fn group_claims(state: &ClusterState, required_nodes: &RequiredNodes) -> Vec<(BT
         let mut pods = Vec::new();
         let mut unvisited = vec![first.clone()];
         while let Some(claim) = unvisited.pop() {
-            // A Pod that runs without an owner does not come back.
+            // A restore deletes the running Pods. A running Pod without an owner is not created again, so it is
+            // ignored.
             let users = state.list_users(&claim).filter(|pod| has_owner(pod) || node_of(pod).is_none());
             for pod in users.cloned().chain(state.imagine_user(&claim)) {
                 for other in list_claims(&pod) {
@@ -138,8 +141,8 @@ fn group_claims(state: &ClusterState, required_nodes: &RequiredNodes) -> Vec<(BT
     groups
 }
 
-/// Returns the Pod as its owner would create it again, with only those claims whose volumes stay and so bind it to a
-/// node.
+/// Returns the Pod as its controller would create it again. It has only the claims that keep their present volumes,
+/// which tie the Pod to a node.
 fn release_pod(state: &ClusterState, mut pod: Value, required_nodes: &RequiredNodes) -> Value {
     let namespace = namespace_of(&pod).to_owned();
     let binds = |volume: &Value| {
@@ -169,7 +172,7 @@ fn build_snapshot(state: &ClusterState) -> anyhow::Result<Snapshot> {
 
     for (name, object) in &state.nodes {
         let mut node = Node::read(&build_key("nodes", object)?, &build_record(object))?;
-        // Only an agent can fill a directory.
+        // Only a node that runs Quilt's agent, and not a kubelet, can fill a volume from a backup.
         node.cordoned |= !node.labels.contains_key(AGENT) || !state.is_node_ready(name);
         snapshot.put_node(node);
     }

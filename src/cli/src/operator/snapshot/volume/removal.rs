@@ -55,7 +55,8 @@ impl Claims {
             answer => return answer,
         };
 
-        // A missing route and a missing cluster both answer 404. Release 0.4.0 shows by a list of backups without an epoch.
+        // A missing route and a missing cluster both answer 404. Release 0.4.0 is recognised by its list of backups,
+        // which lacks the field `epoch`.
         let namespace = self.namespace();
         let query = [("namespace", namespace.as_deref()), ("claim", self.claim.as_deref())];
         match list_backups(connection, cluster, &query).await {

@@ -1,5 +1,5 @@
-//! `quiltd backup volume restore`: chooses the claims to restore and the data for each. An [`Exchange`] then gives the
-//! claims that data.
+//! `quiltd backup volume restore`: chooses the PersistentVolumeClaims (*claims*) to restore, and the data for each. An
+//! [`Exchange`] then gives the claims new volumes with that data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -259,15 +259,16 @@ impl BackupReader<'_> {
         let listed =
             list_backups(self.connection, &self.cluster.id, &[("namespace", Some(namespace)), ("claim", claim)])
                 .await?;
-        // Release 0.4.0 reports no epoch.
+        // Release 0.4.0, which is too old for this command, is recognised by the missing field `epoch`.
         if listed.epoch.is_none() {
             return refuse_earlier_release();
         }
         Ok(listed.backups)
     }
 
-    /// Prints the warnings, and returns the backup. A backup from an earlier namespace with the same name is returned
-    /// with the grant that a node needs to read it. Only the role owner gets a grant.
+    /// Prints the warnings, and returns the backup. If the backup is from an earlier namespace with the same name, a
+    /// node needs a *grant*, a permission from the control plane, to read it. The backup is then returned with that
+    /// grant, which only a user with the role `owner` gets.
     async fn accept(self, BackupChoice { backup, warnings }: BackupChoice<'_>) -> anyhow::Result<VolumeBackup> {
         let claim = Claim::new(&backup.namespace, &backup.claim);
         warnings.iter().for_each(|warning| output::note(&format!("warning: {claim}: {warning}")));

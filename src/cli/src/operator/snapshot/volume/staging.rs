@@ -1,8 +1,10 @@
-//! [`NewVolume`]: a PersistentVolume that is filled and verified while the claim still has its present one.
+//! [`NewVolume`]: a PersistentVolume that is filled from a backup and verified while the PersistentVolumeClaim
+//! (*claim*) that will get it still has its present volume.
 //!
-//! A node fills a directory for the first Pod that uses it. So the volume begins with a *stand-in* claim and a Job of
-//! its own in `kube-system`, where no quota of the application counts. The Job's deadline is a lease: if this command
-//! dies, the Job ends, the stand-in is deleted with it, and the volume goes like that of any deleted claim.
+//! A node fills a volume's directory only when a Pod first uses it. So the volume begins with a temporary *stand-in*
+//! claim and a Job of its own in `kube-system`, where no quota of the application counts. The Job's deadline is a lease
+//! that this command renews: if the command dies, the Job ends, the stand-in is deleted with it, and the volume is
+//! deleted like that of any deleted claim.
 
 use std::time::{Duration, Instant};
 
@@ -90,7 +92,7 @@ impl NewVolume {
         let uid = uuid::Uuid::new_v4().to_string();
         let bytes = backup.and_then(|backup| backup.bytes).unwrap_or(0);
         let mut manifest = build_volume(state, claim, node, &format!("pvc-{uid}"), bytes);
-        // The volume has no claim for a moment, and must not be deleted then.
+        // Between the stand-in and the real claim, the volume has no claim for a moment, and must not be deleted then.
         field::set(&mut manifest, &["metadata", "annotations", KEEP_DELETED], "true");
 
         let source = backup.map(|backup| VolumeSource {
@@ -226,7 +228,7 @@ impl NewVolume {
     }
 
     async fn renew_lease(&self, cluster: &TenantCluster, waited: Duration) -> anyhow::Result<()> {
-        // The deadline counts from the start of the Job, which is a little earlier than the wait.
+        // The deadline counts from the start of the Job, which is a little earlier than the start of `waited`.
         let change = json!({"spec": {"activeDeadlineSeconds": (waited + LEASE + RENEWAL_INTERVAL).as_secs()}});
         match cluster.patch_object(&self.job_path(), &change).await {
             Err(error) if exit::is_temporary(&error) => Ok(()),
@@ -263,8 +265,8 @@ impl NewVolume {
                 return Ok(true);
             }
 
-            // A request to switch the claim may still be in flight. It writes the volume too, so only one of the two
-            // succeeds.
+            // A request to switch the claim may still be in flight. That request writes the volume too, so either the
+            // switch or this deletion succeeds, but not both.
             let deletion = async {
                 let change = json!({"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"]}, "spec": {POLICY: "Delete"}});
                 let changed = cluster.write_object(&Method::PATCH, &self.path(), &change).await?;
