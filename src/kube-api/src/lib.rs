@@ -43,7 +43,8 @@ pub use self::write::api_only;
 pub use self::write::bootstrap;
 pub use crate::outbound::webhook::WebhookAllow;
 
-/// The resource pools that tenants share in this crate. The manual's table of pools is generated from this list.
+/// The *pools* of this crate: resources that tenants share, such as memory or threads. The manual's table of pools is
+/// generated from this list.
 pub const POOLS: &[quilt_shares::PoolSpec] = &[
     gate::pools::REQUESTS,
     http::request_body::BODIES,

@@ -66,7 +66,8 @@ pub fn of_request(user: String, headers: &HeaderMap) -> String {
     format!("{user}{SEPARATOR}{program:.40}{SEPARATOR}{session}")
 }
 
-/// Returns the author to store for all transactions of one restore, and of the further restores of the same run.
+/// Returns the author to store for all transactions of a restore of objects. Several restores in one run of the program
+/// get the same author.
 pub(crate) fn format_for_restore(user: &str, program: &str, headers: &HeaderMap, plan: &str) -> String {
     let session = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok());
     let session = session.filter(|session| !session.is_empty()).unwrap_or(plan);

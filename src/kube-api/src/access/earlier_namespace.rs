@@ -24,9 +24,9 @@ pub(crate) fn find_later_creation(
     Ok(created.filter(|created| *created > at))
 }
 
-/// Returns the namespace in which a user needs permissions to read what `namespace` held at the revision `at`. It is
-/// empty, for all namespaces, if the name belonged to another namespace then. A namespace that an undo has brought back
-/// has its old uid, and counts as the same.
+/// Returns the namespace in which a user needs permissions to read what `namespace` contained at the revision `at`. The
+/// result is empty, which stands for all namespaces, if the name belonged to another namespace then. A namespace that
+/// was brought back by undoing its deletion has its old uid, and counts as the same namespace.
 pub(crate) fn choose_scope<'a>(
     view: &View,
     cluster: &str,

@@ -57,8 +57,8 @@ pub struct Identity {
     /// Preconditions of every transaction of this identity: its credential has not changed. So a write with a revoked
     /// credential cannot commit.
     pub guards: Vec<Compare>,
-    /// The expiry and revocation that credentials created by this identity inherit. Set if the credential is a tenant
-    /// token or a key that expires, or was created by one.
+    /// The limits that credentials created by this identity inherit: they expire and are revoked with its credential.
+    /// Set if that credential is a tenant token or a key that expires, or was created with such a token or key.
     pub bound: Option<Arc<Bound>>,
 }
 
@@ -87,7 +87,7 @@ impl Scope {
         }
     }
 
-    /// Returns the cluster that the root paths address, if the scope names a cluster.
+    /// Returns the cluster that paths without the prefix `/clusters/{id}` address, if the scope names a cluster.
     #[must_use]
     pub fn home(&self) -> Option<&str> {
         match self {

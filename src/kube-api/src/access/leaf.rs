@@ -19,9 +19,10 @@ pub enum AcceptedLeaf {
     /// set, the certificate must also have that digest. It may then be self-signed instead, with any names and dates,
     /// as the certificates of agents are.
     ///
-    /// For a kubelet, a digest never replaces the authority. Its certificate always has an issuer, if only one that the
-    /// kubelet has made itself. Tenants write the Nodes of their clusters, and could put there the digest of another
-    /// cluster's kubelet, which trusts this control plane.
+    /// For a kubelet, a matching digest is never enough: one of `authorities` must have issued the certificate too.
+    /// Tenants write the Nodes of their clusters, and could put there the digest of another cluster's kubelet, which
+    /// trusts this control plane. A kubelet's certificate never passes as self-signed, because it always has a separate
+    /// issuer, even if the kubelet has generated that issuer itself.
     Node { sha256: Option<[u8; 32]>, user: String, authorities: Vec<CertificateDer<'static>> },
 }
 

@@ -1,9 +1,13 @@
 //! Decides who sends a request, and whether and how often they may: authentication ([`authn`]), authorization
 //! ([`authz`]), request [`limits`] and the [`audit`] log.
 //!
-//! [`authorize`] is synchronous and reads only the view of the state that it is given. So a refusal can be repeated on
-//! a linearizable view, and a write checks its credential in the same state as its object. The records that the
-//! decision depends on become the *guards* of the identity: preconditions of each transaction that the request commits.
+//! [`authorize`] is synchronous and reads only the view of the state that it is given. So before a request is refused,
+//! the check can be repeated on a linearizable view, and a write checks its credential in the same state as its object.
+//! The records that the decision depends on become the *guards* of the identity: each transaction that the request
+//! commits requires that they have not changed.
+//!
+//! *Cluster time* is the clock of the replicated state, which all replicas share. *Root paths* are those that do not
+//! begin with `/clusters/{id}`.
 
 pub mod audit;
 pub mod authn;
@@ -106,7 +110,7 @@ impl Credentials {
         Self { presented: self.presented.at(now_ms, now_secs), ..self }
     }
 
-    /// Sets the audit event in which the owner of the credentials is recorded.
+    /// Sets the audit event in which the authenticated user is recorded.
     pub(crate) fn with_audit_event(self, audit_event: PendingEvent) -> Self {
         Self { audit_event, ..self }
     }
@@ -238,8 +242,8 @@ pub(crate) fn authorize(
         return Err(Problem::no_such_path());
     }
 
-    // External services do not know that a tenant is disabled, so that is checked here. Their users have no guards,
-    // except that of a console token.
+    // External login services do not know that a tenant is disabled, so that is checked here. Their users are
+    // recognized by having no guards, except the guard of a token for the web console.
     if identity.guards.iter().all(authn::console_token::is_guard) {
         let tenant = active_tenant(view, &cluster.tenant_id)?.ok_or_else(Problem::unauthorized)?;
         identity.guards.push(tenant.unchanged);
@@ -259,7 +263,8 @@ pub(crate) fn authorize(
     credentials.audit_event.allowed(|| grant.reason(&identity));
     identity.guards.extend(grant.compares);
 
-    // The objects of a deleted cluster stay for a while, so only this guard stops its writes and ends its watches.
+    // The objects of a deleted cluster stay for a while, so only this guard stops writes to the cluster and ends
+    // watches of it.
     if path.id != ClusterId::built_in() {
         identity.guards.push(Compare::exists(&key));
     }

@@ -1,6 +1,6 @@
-//! [`Roster`]: the records of the control plane itself. This file has the list of all replicas that ever joined, with
-//! their ids. The other files have the tokens and CAs by which more can join, the admin keys, the root key and the
-//! settings.
+//! [`Roster`]: the records of the control plane itself. This file has the *roster* proper: the list of all replicas
+//! that ever joined, with their ids. The other files have the tokens and CAs by which more can join, the admin keys,
+//! the root key (which encrypts sensitive data) and the settings.
 //!
 //! Only Raft knows who votes. The roster makes sure that no id is used twice: Raft forgets removed members, and a
 //! replica that returned under its old id without its data could vote twice in one term. The roster is also the queue
@@ -219,8 +219,8 @@ impl Roster {
         Ok(outcome.answer)
     }
 
-    /// Writes the records for a change of members. This may use the reserve of a full disk, since changing members is a
-    /// way to recover from that.
+    /// Writes the records for a change of members. The write may use the disk space that is reserved for emergencies,
+    /// since changing members is a way to recover from a full disk.
     async fn write_membership<T>(
         &self,
         plan: impl FnMut(&View) -> Result<WritePlan<T>, RosterError>,

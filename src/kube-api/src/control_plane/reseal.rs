@@ -1,5 +1,5 @@
-//! A step in the rotation of the root key: re-encrypts, with the current key, all records that an earlier key has
-//! encrypted (*sealed*).
+//! A step in the rotation of the *root key*, which encrypts sensitive data: re-encrypts, with the current key, all
+//! records that an earlier key has encrypted (*sealed*).
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -17,7 +17,8 @@ use crate::store::commit::{WritePlan, op_bytes};
 use crate::store::seal::{self, RootKey, SealError};
 use crate::store::{SECRETS, TENANT_RANGE_GROUP, directory, put_expiring_record, records};
 
-/// The size of one transaction. It is small, so that the writes of clients neither wait for it nor keep overtaking it.
+/// The size of one transaction. It is small, so that the writes of clients neither wait for it nor keep making it fail
+/// by a conflict.
 const BATCH: Limit = Limit { records: 32, bytes: 256 << 10 };
 
 /// Where a record has its sealed part.
@@ -126,7 +127,7 @@ impl Roster {
 }
 
 /// Returns the operation that stores a record re-encrypted, or `None` if nothing in it is sealed with an earlier key.
-/// `now_ms` is cluster time.
+/// `now_ms` is the time of the replicated state's clock.
 fn reseal_record(
     root: &RootKey,
     key: &Key,

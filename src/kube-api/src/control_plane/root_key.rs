@@ -25,8 +25,8 @@ pub struct RootKeyRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Export {
-    /// Only replicas have the key, so an export is due. That holds only in this epoch: a restore begins another, and
-    /// needs the key.
+    /// Only replicas have the key, so the operator still has to export it. This applies only during `epoch`, which
+    /// changes with each restore from a backup: a restore needs the key, so after one the operator must have a copy.
     Due {
         epoch: u64,
     },

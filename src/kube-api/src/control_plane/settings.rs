@@ -26,7 +26,7 @@ impl Roster {
     }
 
     /// Replaces the record by the result of `change`, and returns that. After a conflict, `change` is called again.
-    /// The caller makes sure that the record's feature is active.
+    /// The caller makes sure that the feature to which the record belongs is enabled in this control plane.
     ///
     /// # Errors
     /// See [`RosterError`].

@@ -1,4 +1,5 @@
-//! Tests the roster of replicas, its tokens, CAs and keys, on a replica in memory.
+//! Tests the *roster*, which is the list of all replicas that ever joined, and the tokens, CAs and keys that are stored
+//! with it. The tests use a replica in memory. The *root key* encrypts sensitive data.
 
 use std::collections::BTreeMap;
 
@@ -131,8 +132,8 @@ async fn authorities_are_stored_encrypted() {
     assert!(Roster::authorities(&view, &RootKey::new([8; 32])).is_err());
 }
 
-/// A wrong root key is recognised by the CAs, and by the fingerprint once there is one. It cannot store its own
-/// fingerprint.
+/// A wrong root key is recognised because it does not decrypt the CAs, and by the stored fingerprint once there is one.
+/// The fingerprint of a wrong key cannot be stored.
 #[tokio::test]
 async fn the_state_names_its_root_key() {
     let roster = roster().await;
@@ -152,7 +153,7 @@ async fn the_state_names_its_root_key() {
     assert_eq!(matches(), [KeyMatch::Same, KeyMatch::Other(Some(crate::store::seal::fingerprint(&own)))]);
 }
 
-/// The initial names count only once: a name that was removed does not come back.
+/// The initial host names that all replicas share are stored only once: a name that was removed does not come back.
 #[tokio::test]
 async fn shared_names_are_stored() {
     let roster = roster().await;
@@ -167,8 +168,8 @@ async fn shared_names_are_stored() {
     assert!(roster.change_shared_names(&first, |_| ()).await.expect("unchanged").names.is_empty());
 }
 
-/// Moves the wall-time expiry of all records of a resource into the past, and leaves their expiry in cluster time as it
-/// is.
+/// Moves the wall-time expiry of all records of a resource into the past. Their other expiry, by the clock of the
+/// replicated state, stays as it is.
 async fn let_wall_time_pass(roster: &Roster, resource: &str) {
     let prefix = KeyPrefix::resource("", "quilt.sh", resource).expect("valid");
     for (key, stored) in read_oldest_first(&roster.replica.own_view(), &prefix).expect("readable") {

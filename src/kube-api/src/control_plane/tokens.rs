@@ -1,5 +1,7 @@
-//! Replica tokens: each lets a limited number of replicas join before it expires. Only their digests are stored.
-//! Records expire by cluster time as part of the replicated state, so all replicas agree on whether a token is valid.
+//! Replica tokens: each lets a limited number of replicas join before it expires. Only their digests are stored. Their
+//! records expire by the clock of the replicated state, so all replicas agree on whether a token is valid.
+//!
+//! The *roster* is the list of all replicas that ever joined.
 
 use std::collections::BTreeMap;
 
@@ -33,8 +35,8 @@ struct TokenRecord {
 }
 
 impl Roster {
-    /// Creates a token that lets `max_uses` replicas join within `ttl_secs`. `bound` is the expiry and revocation that
-    /// it inherits from its creator.
+    /// Creates a token that lets `max_uses` replicas join within `ttl_secs`. `bound` is set if a short-lived credential
+    /// creates the token, which then expires and is revoked with that credential.
     ///
     /// # Errors
     /// See [`RosterError`].

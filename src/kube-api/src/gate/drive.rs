@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use super::meter::Allowance;
 use super::turn::{Lane, Turn};
 
-/// Runs `work` to its end. Returns `None` if it was refused while it waited, or if the process is stopping.
+/// Runs `work` to its end. Returns `None` if the request was refused between two polls, or if the process is stopping.
 pub(super) async fn drive<F>(allowance: &Arc<Allowance>, mut work: F) -> Option<F::Output>
 where
     F: Future<Output: Send> + Send + Unpin + 'static,

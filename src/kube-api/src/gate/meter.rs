@@ -1,8 +1,9 @@
 //! [`Allowance`]: measures the memory and CPU time of one request, and decides whether the request may go on.
 //!
 //! A *step* is one poll of the request's future. Code that reads, parses or renders calls [`quilt_shares::allowance`]
-//! to *charge* the request, which ends up here. The request's memory is covered by a *claim* in the memory pool that
-//! all tenants share. *Exempt* work, such as updating a shared cache, is not charged.
+//! to *charge* the request, which ends up here. The request's memory is covered by a *claim*, which is an amount
+//! reserved in the memory pool that all tenants share. In that pool each tenant has a guaranteed *share*, and borrows
+//! anything more from the *common part*. *Exempt* work, such as updating a shared cache, is not charged.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -41,7 +42,7 @@ pub(super) enum Bounds {
     /// pool.
     Small,
     Usual,
-    /// The control plane's own work takes turns, but is never refused.
+    /// The control plane's own work lets other work have the thread like any request, but is never refused.
     None,
 }
 
@@ -66,7 +67,7 @@ pub(super) struct Usage {
     pub(super) memory: Claim,
     pub(super) entry: Entry,
     pub(super) bounds: Bounds,
-    /// A watch or a poll lasts for long, so each of its steps has the whole allowance.
+    /// Set for a watch or a long poll. It lasts for long, so each of its steps has the whole allowance.
     pub(super) is_long_lived: bool,
     pub(super) effect: Effect,
     pub(super) output: Output,
@@ -136,7 +137,8 @@ impl Allowance {
         output
     }
 
-    /// Charges the memory that the request keeps while it waits. This stops a route even if its code never charges.
+    /// Charges the memory that the request keeps while it waits. This stops a request that uses too much even if its
+    /// handler never charges.
     ///
     /// # Errors
     /// The request is refused and can be dropped. A request that has proposed a write is never refused here, because it
@@ -193,8 +195,8 @@ impl Allowance {
         self.has_client_left.load(Ordering::Relaxed) || self.gate.is_stopped.load(Ordering::SeqCst)
     }
 
-    /// Stops the request if its tenant `is_disabled`, and returns whether it did. Polls and heartbeats are not stopped,
-    /// since a disabled tenant may still send them.
+    /// Stops the request if its tenant `is_disabled`, and returns whether it did. The long polls and heartbeats of
+    /// agents are not stopped, since the agents of a disabled tenant may still send them.
     pub(super) fn stop_if(&self, is_disabled: impl Fn(&str) -> bool) -> bool {
         // A step that runs on a worker now may be about to write, so the request is only stopped between steps.
         let Some(mut usage) = self.usage.try_lock() else { return false };
@@ -291,7 +293,8 @@ impl Usage {
         let wanted = needed.next_multiple_of(STEP_BYTES).min(bytes_max);
         let lacking = wanted - self.memory.amount();
         if self.effect == Effect::Applied && wanted <= self.peak_bytes + STEP_BYTES {
-            // A write that has taken effect should get its response, which takes no more memory than its planning did.
+            // A write that has taken effect should get its response, which takes no more memory than preparing the
+            // write did.
             self.memory.overdraw(lacking);
         } else {
             self.take_memory(gate, lacking)?;
@@ -333,7 +336,7 @@ impl Usage {
         let Some(step) = &mut self.step else { return };
 
         // Exempt work does not pause, because it holds locks that other requests wait for. Nor does a request whose
-        // tenant has other large requests: if they all grew in turns, they would run out of memory.
+        // tenant has other large requests: if they ran interleaved, they would all grow at once and run out of memory.
         let holder = self.memory.holder();
         let held_by_others = gate.memory.held_by(holder) - self.memory.amount();
         let can_pause = self.exemptions == 0 && held_by_others < gate.memory.spec().size.most() / 8;

@@ -1,4 +1,5 @@
-//! The Prometheus metrics and the alarms of a replica's pools, which are the resources that its tenants share.
+//! The Prometheus metrics and the alarms of a replica's *pools*, which are the resources that its tenants share. A
+//! *holder* is a tenant or other party that uses a part of a pool.
 
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};

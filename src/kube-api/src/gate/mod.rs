@@ -132,7 +132,8 @@ impl Entry {
     }
 }
 
-/// Marks a response, such as a watch, that keeps the memory of its request however much its client reads.
+/// Marks a response, such as a watch, that keeps the memory of its request allocated until it ends, even if its client
+/// reads promptly.
 #[derive(Clone, Copy)]
 pub(crate) struct Lasting;
 
@@ -202,8 +203,8 @@ impl Gate {
         Arrival(allowance)
     }
 
-    /// Starts a task that serves several requests of `holder`. It takes turns on the workers like a request, but is
-    /// never refused.
+    /// Starts a task that serves several requests of `holder`. It shares the workers with other work like a request,
+    /// but is never refused.
     pub(crate) fn spawn(self: &Arc<Self>, holder: &Holder, work: BoxFuture<'static, ()>) {
         let allowance = Allowance::new(self, holder, Bounds::None);
         allowance.usage.lock().is_long_lived = true;
@@ -347,8 +348,8 @@ pub async fn exempt<T>(work: impl Future<Output = T>) -> T {
     poll_fn(|context| allowance::exempt(|| work.as_mut().poll(context))).await
 }
 
-/// Waits for a lock that exempt work may hold for long. The wait is charged, so that another thread takes over the
-/// other requests of this thread.
+/// Waits for a lock that work inside `exempt` may hold for long. The wait is charged to the request, so that the gate
+/// notices the delay and moves the other requests of this thread to another thread.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> Result<MutexGuard<'_, T>, Exceeded> {
     loop {
         match mutex.try_lock_for(Duration::from_millis(5)) {

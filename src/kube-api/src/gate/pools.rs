@@ -53,7 +53,8 @@ pub(crate) const QUICK_WORKERS: PoolSpec = PoolSpec {
     ..WORKERS
 };
 
-/// This pool and the pools of workers together have to stay far below the 512 blocking threads of a Tokio runtime.
+/// Each unit of this pool, and of the pools of worker threads, is a blocking thread of Tokio. So together they have to
+/// stay far below the 512 blocking threads of a runtime.
 pub(crate) const PAUSED: PoolSpec = PoolSpec {
     name: "paused_work",
     holds: "threads of long work that lets other work go first",

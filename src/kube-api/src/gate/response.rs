@@ -1,5 +1,9 @@
 //! Counts the memory of a response against its tenant until the client has read it. A streamed response, such as a list
-//! or a watch, stays under an allowance of memory and CPU time, and pauses while its tenant has too many unread bytes.
+//! or a watch, stays under an *allowance*, which limits its memory and CPU time, and pauses while its tenant has too
+//! many unread bytes.
+//!
+//! The unread bytes of all tenants come from one limited *pool*. A *claim* is an amount reserved in it, and *room* is
+//! what a tenant can still claim.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,10 +33,11 @@ const SHORT_BYTES: usize = 4 << 10;
 const ROOM_BYTES: usize = 4 << 20;
 /// A paused stream notices neither its timeout nor a revocation, so it ends after this many waits of [`WAIT_MAX`].
 const WAITS_MAX: u32 = 6;
-/// The allocator's counters cannot distinguish less kept memory than this from what the request has left in caches.
+/// This much of the memory that a request keeps is not counted: the allocator's counters cannot tell so little apart
+/// from what the request has left in caches.
 const KEPT_BYTES_MIN: usize = 64 << 10;
 
-/// What the next step of a request adds to the unread responses.
+/// What a request is about to add to the unread responses.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Output {
     /// A whole response.

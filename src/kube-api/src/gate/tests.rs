@@ -1,5 +1,5 @@
-//! Tests the gate's limits on memory, CPU time, threads and unread responses, with stand-ins for routes and for the
-//! allocator.
+//! Tests the *gate*, which limits the memory, CPU time, threads and unread responses of each tenant's requests. The
+//! tests use stand-ins for routes and for the allocator. A *worker* is a thread for long work.
 
 use std::cell::Cell;
 use std::sync::mpsc;

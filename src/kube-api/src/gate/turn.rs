@@ -1,6 +1,8 @@
 //! [`Turn`]: the right of a step, which is one poll of a request's future, to use its thread.
 //!
-//! Long work takes turns even though it is not asynchronous: its thread sleeps while another thread has the turn.
+//! Long work runs on *worker* threads, of which only a limited number may run at once. It takes turns even though it is
+//! not asynchronous: its thread sleeps while another thread has the turn. A *claim* is a slot taken from such a limited
+//! number.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,7 +28,8 @@ pub(super) enum Lane {
     /// The thread that serves the request's connection.
     #[default]
     Serving,
-    /// A worker for the probably short requests of a tenant that has much long work. They do not wait for that work.
+    /// A worker for requests that are probably short, but whose tenant has much long work. Here they do not wait for
+    /// that work.
     Quick,
     /// A worker for long work.
     Long,

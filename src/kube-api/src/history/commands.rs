@@ -27,9 +27,9 @@ const COMMANDS_DEFAULT: usize = 20;
 const CHANGES_MAX: usize = 10;
 /// A list is made from at most this many of the newest writes, and a command with more writes cannot be undone.
 const WRITES_MAX: usize = 50_000;
-/// The work after which a list ends, counted in parsed bytes. A list has no next page, so large objects must not hide
-/// the commands before them: after the work of one page they are no longer compared, and the list goes on up to this
-/// limit.
+/// The work after which the list of commands ends, counted in parsed bytes. The list has no next page, so a few large
+/// objects must not use up this limit and hide older commands. Once `WORK_MAX` is spent, the versions of large objects
+/// are no longer compared, and the list goes on up to this limit.
 const LIST_WORK_MAX: usize = 4 * WORK_MAX;
 
 fn describe_command(id: Revision, change: &Change) -> Command {
@@ -92,7 +92,7 @@ pub(super) fn list(
             Ok(Some(command)) => list.commands.push(command),
             Ok(None) => {}
 
-            // This command and all older ones have just left the history.
+            // This command and all older ones have just been compacted away.
             Err(_) if id <= view.floor(cluster) && allowance::charge().is_ok() => break,
             Err(problem) => return Err(problem),
         }
@@ -145,7 +145,7 @@ pub(super) struct FoundCommand {
     pub(super) command: Command,
     /// The last revision before the command.
     pub(super) before: Revision,
-    /// Whether the first writes of the command may have left the history.
+    /// Whether the first writes of the command may have been compacted away.
     pub(super) is_cut: bool,
     /// For each object, the revisions at which the command has written it.
     pub(super) writes: BTreeMap<Key, BTreeSet<Revision>>,

@@ -86,7 +86,7 @@ pub(super) async fn read(
             match reader.describe(revision, &change) {
                 Ok(Some(shown)) => page.changes.push(shown),
                 Ok(None) => {}
-                // This change and all older ones have just left the history.
+                // This change and all older ones have just been compacted away.
                 Err(_) if revision <= view.floor(cluster) && allowance::charge().is_ok() => return Ok(page),
                 Err(problem) => return Err(problem),
             }
@@ -109,8 +109,8 @@ fn previous(revision: Revision) -> Revision {
     Revision::new(revision.get().saturating_sub(1))
 }
 
-/// Returns the user who made a change, or `None` for a change from before feature level 2, which recorded no user and
-/// no time.
+/// Returns the user who made a change, or `None` for a change from before feature level 2 (a version of the stored
+/// format), when no user and no time were recorded.
 pub(super) fn name_user(change: &Change) -> Option<String> {
     let user = Author::parse(&change.user).user;
     (change.wall_ms != 0).then(|| if user.is_empty() { CONTROL_PLANE } else { user }.to_owned())
@@ -271,7 +271,7 @@ impl<'a> ChangeReader<'a> {
     }
 
     /// Whether the user may see a change. A role in a namespace gives no access to an earlier namespace of the same
-    /// name, so the Namespace is checked too, unless the roles alone decide.
+    /// name. So the Namespace object is checked too, unless the user's roles settle the question either way.
     fn may_list(&self, key: &Key, revision: Revision, change: &Change) -> Result<bool, ReadError> {
         let parts = key.parts();
         let namespace = namespace_of(key);

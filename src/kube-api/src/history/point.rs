@@ -84,13 +84,13 @@ fn search_by_time(
 
 /// Returns the earliest time for which the history has the state of `cluster`.
 pub(super) fn oldest_time_ms(view: &View, cluster: &str) -> Result<Option<u64>, ReadError> {
-    // Changes from before feature level 2 have the time 0.
+    // Changes from before feature level 2 (a version of the stored format) have the time 0.
     let first =
         above_floor(view, cluster, |floor| view.history(cluster, search_by_time(view, cluster, floor, 0)?.0, 1))?;
     Ok(view.floor_time_ms(cluster)?.or_else(|| Some(first.first()?.1.wall_ms)))
 }
 
-/// Calls `read` with the floor, and again with the new floor if a compaction has overtaken the read.
+/// Calls `read` with the floor, and again with the new floor if a compaction has raised it during the read.
 pub(super) fn above_floor<T>(
     view: &View,
     cluster: &str,

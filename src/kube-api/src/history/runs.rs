@@ -28,7 +28,7 @@ const HELM_RECORD: &str = "sh.helm.release.v1.";
 pub(super) struct CommandWrite {
     /// The first revision of the command.
     pub(super) command: Revision,
-    /// Whether earlier writes of the command may have left the history.
+    /// Whether earlier writes of the command may have been compacted away.
     pub(super) is_cut: bool,
     pub(super) revision: Revision,
     pub(super) key: Key,

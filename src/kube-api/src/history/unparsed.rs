@@ -163,7 +163,7 @@ fn split_members(text: &[u8]) -> Result<BTreeMap<String, &[u8]>, Problem> {
 }
 
 /// Returns the error for a stored object that was not parsed. That need not mean corruption: a parser also fails when
-/// its request is cancelled or has used up its allowance.
+/// its request is cancelled or has exceeded its limit of memory or CPU time.
 pub(super) fn report_corruption(error: impl std::fmt::Display) -> Problem {
     match allowance::charge() {
         Ok(()) => Problem::internal(&format!("a stored object is corrupt: {error}")),

@@ -104,7 +104,7 @@ fn invalid(name: &str, value: &str, expected: &str) -> Problem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DryRun {
     Off,
-    /// The write is planned and checked, but not proposed.
+    /// The write is computed and checked, but not committed.
     All,
 }
 

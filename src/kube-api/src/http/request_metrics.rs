@@ -295,7 +295,8 @@ impl Drop for MeasuredRequest {
 
         let is_observer =
             ["/api/admin/", "/api/console/", "/readyz"].iter().any(|path| self.uri.path().starts_with(path));
-        // A heartbeat waits for its batch on purpose, which would look like a spike of latency every ten seconds.
+        // The heartbeats of agents are held back on purpose, to be processed in batches. That would look like a spike
+        // of latency every ten seconds.
         let is_heartbeat = labels.routes.is_some() && self.uri.path().ends_with("/heartbeat");
         if !is_observer && !is_heartbeat && !labels.is_long_running() {
             metrics.add_traffic(self.code, took);

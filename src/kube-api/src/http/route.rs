@@ -327,7 +327,8 @@ mod tests {
         assert!(matches!(target("/api/v1/pods/%ff"), Err(RouteError::Encoding(_))));
     }
 
-    /// A pattern is also the shortest path that matches it, so this shows that no row reads a segment that may be missing.
+    /// Each pattern in `PATHS` is parsed as a path, which is the shortest path that matches it. This shows that no
+    /// entry of the table reads a segment that may be missing.
     #[test]
     fn the_list_has_every_path() {
         let mut list = String::new();
@@ -347,7 +348,7 @@ mod tests {
         }
     }
 
-    /// However a path is written, roles see it as it is routed.
+    /// However a path is written, RBAC checks the same path that the request is routed by.
     #[test]
     fn paths_in_a_cluster() {
         for path in ["/apis/apps", "/apis/apps/", "//apis//apps", "/%61pis/apps", "/clusters/c/apis/apps"] {

@@ -75,7 +75,8 @@ pub(crate) async fn document(request: &ClusterRequest, target: &Target) -> Resul
     let (path, identity) = match target {
         Target::Resources { .. } => (service.path(), None),
         _ if service.discovery(&view)?["hash"].is_null() => return Ok(None),
-        // As in upstream, the schemas are the same for all who may read them here, so the control plane asks for them.
+        // As in upstream, the schemas are the same for every client that may read them here. So they are requested in
+        // the name of the control plane, not of the client.
         _ => (format!("/openapi/v3{}", service.path()), Some(Identity::control_plane())),
     };
     drop(view);
@@ -93,7 +94,8 @@ async fn pass_on(
     identity: Option<&Identity>,
 ) -> Result<Response<Body>, Problem> {
     let answer = |mut forward: forward::Forward| async move {
-        // The APIService is looked up again, because the replica has caught up for the authorization.
+        // The APIService is looked up again, because this replica may have caught up with the leader during the
+        // authorization.
         let current = find(&forward.request, &service.extension.group, &service.extension.version);
         let current = current.filter(ApiService::is_available);
         let current = current.ok_or_else(|| unreachable("service unavailable".into()))?;

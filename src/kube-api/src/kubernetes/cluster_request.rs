@@ -52,8 +52,8 @@ pub(crate) struct ClusterRequest {
     pub(crate) credentials: Credentials,
     /// The verb, resource and name that authorization decides on.
     pub(crate) attributes: Arc<Attributes>,
-    /// The sender and the cluster, once the request has been authorized. A write can be planned with this, even from an
-    /// old state, because its transaction requires that the credential has not changed.
+    /// The sender and the cluster, once the request has been authorized. A write can rely on this even if it was
+    /// decided on an old state, because its transaction requires that the credential has not changed.
     pub(crate) authorized: Option<Arc<Authorized>>,
     /// How long the request may wait for the replicas.
     pub(crate) deadline: Duration,
@@ -72,12 +72,12 @@ impl ClusterRequest {
         authorize(&self.api.writer.authorizer, view, &self.credentials, &self.cluster, &self.attributes)
     }
 
-    /// Checks that the definition of a custom kind has not changed since the request found it.
+    /// Checks that the CRD of a custom kind has not changed since the request found it.
     pub(super) fn check_definition(&self, view: &View) -> Result<(), Problem> {
         self.definition.as_ref().map_or(Ok(()), |definition| definition.check(view))
     }
 
-    /// Whether the definition of a custom kind is unchanged in the latest state.
+    /// Whether the CRD of a custom kind is unchanged in the latest state.
     pub(crate) async fn has_current_kind(&self) -> Result<bool, Problem> {
         let view = self.linearizable_view().await?;
         Ok(self.check_definition(&view).is_ok())

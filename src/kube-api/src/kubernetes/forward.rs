@@ -54,7 +54,7 @@ pub(crate) struct Forward {
     at: Revision,
     method: Method,
     body: Bytes,
-    /// The request's place in the pool [`PROXIED`].
+    /// Counts the request against the limit on open proxied requests, [`PROXIED`].
     open: Claim,
 }
 

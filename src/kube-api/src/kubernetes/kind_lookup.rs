@@ -26,7 +26,7 @@ impl ClusterRequest {
                 self.authorized = Some(Arc::new(authorized));
                 match Box::pin(find_custom(&self.api.store, self.cluster.id.as_str(), path, &view)).await? {
                     Some(found) => Some(found),
-                    // This replica may not have applied the definition yet.
+                    // This replica may not have applied the CRD from the Raft log yet.
                     None => {
                         let latest = self.view(ReadAt::Latest).await?;
                         Box::pin(find_custom(&self.api.store, self.cluster.id.as_str(), path, &latest)).await?
@@ -44,7 +44,7 @@ impl ClusterRequest {
 }
 
 impl KubeRequest {
-    /// Looks up the kind again after its definition has changed.
+    /// Looks up the kind again after its CRD has changed.
     pub(crate) async fn renew_kind(&mut self) -> Result<(), Problem> {
         let part = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
         let path = ResourcePath {

@@ -1,4 +1,6 @@
 //! Applies the request limits to the Kubernetes API: finds the sender of a request, decides its [`Class`], and counts
+//!
+//! The *gate* limits the memory and CPU time of each tenant's requests.
 //! it against that sender's limits. A *free* request is not counted.
 
 use std::borrow::Cow;
@@ -20,7 +22,8 @@ use crate::http::query::{DryRun, ReadAt};
 use crate::store::directory;
 
 const COORDINATION: &str = "coordination.k8s.io";
-/// The groups in which release 0.2.0 counts no request. They stay free until the limits bound whole tenants.
+/// The API groups in which release 0.2.0 counts no request. They stay free until the control plane has enabled the
+/// feature that limits each tenant as a whole.
 const FORMERLY_FREE_GROUPS: [&str; 3] = ["authentication.k8s.io", "authorization.k8s.io", COORDINATION];
 /// The largest Lease that is free, and the largest body that is read before it is counted.
 const SMALL_BYTES: usize = 4 << 10;
@@ -35,8 +38,8 @@ pub(crate) struct Sender {
     pub(crate) forbidden: Option<Problem>,
 }
 
-/// Authenticates and authorizes a request, and names its sender to the gate, which charges the request's work to it. A
-/// success may rest on an old state, so each route checks again in the state that it reads or changes.
+/// Authenticates and authorizes a request, and names its sender to the gate, which charges the request's work to that
+/// sender. A success may rest on an old state, so each route checks again in the state that it reads or changes.
 pub(crate) async fn identify(request: &mut ClusterRequest) -> Result<Sender, Problem> {
     // The client is identified first: the roles of a cluster can be large, so its tenant is charged for the
     // authorization too.
@@ -109,13 +112,13 @@ pub(crate) async fn admit(
         class = if request.attributes.verb == "deletecollection" { Class::List } else { Class::Get };
     }
 
-    // Small Leases are free, as long as the sender stays within its allowance of free writes.
+    // Small Leases are free, as long as the sender has not used up the bytes that it may write for free.
     let small = match leases {
         Some(leases) if may_be_free => small_lease(request, leases, body),
         _ => None,
     };
     if let Some(bytes) = small {
-        // Asking takes the bytes from that allowance.
+        // `is_free` also deducts the bytes from what the sender may write for free.
         let is_free = !writes || limits.is_free(identity, bytes);
         if is_free {
             return free;

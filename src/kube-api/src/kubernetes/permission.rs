@@ -16,7 +16,8 @@ use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
 use crate::kubernetes::cluster_request::ClusterRequest;
 
-/// How often the permission is checked even if none of its records has changed, because credentials also expire.
+/// How often the permission is checked even if no stored credential, role or binding behind it has changed, because
+/// credentials also expire.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 /// The shorter pause when the credential is about to expire, and after a check that had no result.
 const SOON: Duration = Duration::from_secs(1);

@@ -149,9 +149,10 @@ async fn pass_on(
 
 /// Checks that a request to a node may be passed on. Returns the path to use instead, if it has to change.
 ///
-/// Only a certificate of the cluster proves that a node belongs to it. Any tenant can put the address of another
-/// tenant's agent into a Node, and could ask it for the logs of a Pod. So a node without such a certificate serves only
-/// a few paths, and these are prefixed with the cluster, which the agents of other clusters do not accept.
+/// Only a certificate from the cluster's CA proves that a node belongs to the cluster. Any tenant can put the address
+/// of another tenant's agent into a Node, and could ask that agent for the logs of a Pod. So only a few paths are
+/// passed on to a node without such a certificate. They get the cluster as a prefix, so that the agents of other
+/// clusters refuse them.
 fn check_node(
     node: &KubeletEndpoint,
     named: &ProxyTarget<'_>,

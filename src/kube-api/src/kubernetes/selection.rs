@@ -139,7 +139,8 @@ impl Selection {
     }
 }
 
-/// Charges one scan of an object to the request's allowance of time. Each term of a selector may scan the whole object.
+/// Counts one scan of an object against the request's limit of CPU time. Each term of a selector may scan the whole
+/// object.
 fn charge_scan(stored: &[u8]) -> Result<(), Exceeded> {
     const LARGE_BYTES: usize = 16 << 10;
     if stored.len() > LARGE_BYTES { allowance::charge() } else { allowance::charge_step() }

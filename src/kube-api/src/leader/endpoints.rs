@@ -28,7 +28,8 @@ use crate::write::delete::{self, DeleteOptions};
 use crate::write::{Attempts, ObjectWrite, Writer, create, update};
 
 /// A replica that does not respond to the leader for this long loses its record. Even with an election,
-/// [`CHECK_INTERVAL`] and the writes, its address is removed within 15 s, as clients know it from kube-apiserver.
+/// [`CHECK_INTERVAL`] and the writes, its address is removed within 15 s, which is what clients expect from
+/// kube-apiserver.
 const LEASE: Duration = Duration::from_secs(10);
 /// The time between two checks. The records and the state of the replicas are local, so checking often costs little.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -376,7 +377,8 @@ mod tests {
         assert_eq!(recorded_addresses(&view, |_| true).expect("read"), ApiAddresses::default());
     }
 
-    /// The header has every member, with its address once that is recorded, and no replica that has left.
+    /// The response header that lists the replicas has every member, with its address once that is recorded, and no
+    /// replica that has left.
     #[tokio::test]
     async fn clients_are_told_the_members() {
         let writer = plane("[fd00::1]:6443").await;

@@ -15,9 +15,9 @@ use crate::access::authz::kubelet_rights::{CLUSTER_USER, CONTROL_PLANE};
 use crate::control_plane::Roster;
 use crate::outbound::Outbound;
 
-/// Issues a certificate for a single connection, from the serving CA, which nodes already trust. If an operator has
-/// installed a serving certificate of another CA, nodes trust that CA instead, so the serving certificate itself is
-/// returned.
+/// Issues a certificate for a single connection. It is signed by the CA of the replicas' serving certificates, which
+/// nodes already trust. If an operator has installed a serving certificate of another CA, nodes trust that CA instead,
+/// so the serving certificate itself is returned.
 pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn ResolvesClientCert>, Box<dyn Error>> {
     let serving = outbound.reach.agent_credential.as_ref().ok_or("this control plane has no client certificate")?;
     let provider = quilt_tls::crypto_provider();

@@ -105,7 +105,7 @@ async fn open(
         match route {
             Route::Agent { node, pod, port } => secure(forward(outbound, node, pod, *port).await?, tls).await,
             Route::Address(address) => secure(dial(route, *address, CONNECT_TIMEOUT).await?, tls).await,
-            // Most replicas have no route to Pods, and must not wait long to find that out.
+            // Most replicas cannot reach the addresses of Pods directly, and must not wait long to find that out.
             Route::Fallback(address) => secure(dial(route, *address, HEAD_START).await?, tls).await,
             Route::Host(host, port) => secure(dial(route, (host.clone(), *port), CONNECT_TIMEOUT).await?, tls).await,
         }

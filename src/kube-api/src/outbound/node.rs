@@ -184,7 +184,8 @@ impl KubeletEndpoint {
         let claim = outbound.pools.name_lookups.take(&holder, 1).await;
         let name = (self.host.clone(), self.port);
         let lookup = tokio::task::spawn_blocking(move || {
-            // A lookup cannot be cancelled, so it keeps its thread after the caller's timeout.
+            // A DNS lookup cannot be cancelled and keeps its thread after the caller's timeout. So it counts against
+            // the limit of lookups until it ends.
             let _claim = claim;
             name.to_socket_addrs().map(Vec::from_iter)
         });

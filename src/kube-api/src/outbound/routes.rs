@@ -172,8 +172,8 @@ impl RouteFinder<'_> {
         let pod = format!("{namespace}/{}/{}", pod.name(), pod.uid());
         let mut routes = vec![Route::Agent { node: Box::new(agent), pod, port: *port }];
 
-        // An address in a network of `--node-allow` is no fallback: processes share the address of their node, and only
-        // the agent knows which Pod a port belongs to.
+        // An address in a network of `--node-allow` is not tried as a fallback. Pods that run as plain
+        // processes share the address of their node, and only the agent knows which Pod a port belongs to.
         if let Ok(address) = address
             && !self.reach.lists(address.ip())
         {

@@ -85,8 +85,8 @@ pub(super) async fn serve(
 
 fn find_rule(request: &ClusterRequest, method: &Method, target: &Target) -> EntranceRule {
     let rule = |permission, class| EntranceRule { permission: Some(permission), class: Some(class) };
-    // Any user of the cluster may read discovery. The routes that need only this authorize each object before they read
-    // it.
+    // Any user of the cluster may read discovery. The routes that require only this permission authorize each object
+    // themselves before they read it.
     let discovery = || Attributes::path("get", "/apis");
 
     match target {

@@ -22,7 +22,8 @@ pub(super) fn choose_id(headers: &HeaderMap, audit_id: Option<&HeaderValue>) -> 
 pub(super) fn create_span<B>(id: &TraceId, request: &Request<B>) -> Span {
     let path = hide_credential(clip(request.uri().path()));
     let method = clip(request.method().as_str());
-    // At a lower level, the span would be missing from the errors of a replica that logs nothing else.
+    // The span has the level `error`. At a lower level, its fields would be missing from the log lines of a replica
+    // that logs only errors.
     tracing::error_span!("request", id = id.as_str(), method, path, cluster = find_cluster(path))
 }
 

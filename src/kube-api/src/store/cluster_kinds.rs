@@ -96,8 +96,8 @@ struct SpecVersion {
 }
 
 impl ParsedDefinition {
-    /// Parses a definition for the cache. The request is charged for parsing, but not for the memory that the cache
-    /// keeps.
+    /// Parses a definition for the cache. The parsing counts against the request's limits, but the memory that the
+    /// cache keeps does not.
     fn for_cache(record: &Record, before: Option<SpecVersion>) -> Result<Arc<Self>, Problem> {
         allowance::charge_ahead(parsed_bytes(&record.value))?;
         Ok(allowance::exempt(|| Arc::new(Self::new(record, before))))
@@ -250,7 +250,7 @@ pub fn kinds_of_group(store: &Store, view: &View, cluster: &str, group: &str) ->
     Ok(found)
 }
 
-/// Returns the served versions of one custom resource. `view` must not be pending.
+/// Returns the served versions of one custom resource. `view` must not include uncommitted operations.
 pub(crate) fn kinds_of_resource(
     store: &Store,
     view: &View,

@@ -153,7 +153,8 @@ pub(crate) async fn plan_and_commit_with<T, E: Refusal>(
     for _ in 0..PLANS_MAX {
         match Stage::Admission.measure(|| plan(&view)) {
             Ok(WritePlan::Commit(change)) if dry_run == DryRun::All => {
-                // A dry run has no compares to catch a stale view, so its plan counts only on a linearizable one.
+                // A dry run commits nothing, so no compare would catch a stale view. Its plan therefore counts only on
+                // a linearizable view.
                 if linearizable {
                     return Ok(WriteOutcome::unchanged(change.answer));
                 }
@@ -182,8 +183,9 @@ pub(crate) async fn plan_and_commit_with<T, E: Refusal>(
         linearizable = true;
     }
 
-    // No time or no attempt is left. What the other writers did may still answer this request: the object is deleted,
-    // or exists already. Nothing of this request was applied, so any refusal is accurate.
+    // No time or no attempt is left. The plan is made once more, because what the other writers did may decide this
+    // request: the object is deleted, or exists already. Nothing of this request was applied, so any refusal is
+    // accurate.
     let Ok(view) = replica.read(Consistency::Linearizable, time_left().max(LAST_READ)).await else {
         return Err(contended());
     };

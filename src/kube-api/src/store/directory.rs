@@ -40,8 +40,8 @@ pub struct Cluster {
     /// The grace period for Kubernetes Pods without tolerations of their own. Clusters of earlier releases have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_toleration_secs: Option<u32>,
-    /// The level that the cluster's Pods must meet, whatever their namespaces say. It is copied from the policy of the
-    /// tenant.
+    /// The Pod Security Standards level that the cluster's Pods must meet, whatever their namespaces say. It is copied
+    /// from the policy of the tenant.
     #[serde(default)]
     pub pod_security_floor: PodSecurityLevel,
     pub service_cidr: String,
@@ -55,7 +55,7 @@ pub struct Cluster {
 /// When a cluster with a time to live is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiry {
-    /// The deadline in the replicated cluster time, in milliseconds.
+    /// The deadline by the clock of the replicated state, in milliseconds.
     pub cluster_ms: u64,
     /// The deadline in wall time, for display.
     pub unix_secs: u64,
@@ -157,9 +157,9 @@ pub fn find_owned(view: &View, id: &str, tenant: &str) -> Result<Option<Entry>, 
     Ok(find(view, id)?.filter(|entry| entry.cluster.tenant_id == tenant))
 }
 
-/// Returns the key of the record with which a new control plane notes that it connects to tenants' nodes only in
-/// networks that an operator has named. A control plane that an earlier release has created has no such record, and
-/// keeps reaching its nodes.
+/// Returns the key of a marker record that a new control plane writes. With that record, the control plane connects to
+/// tenants' nodes only in networks that an operator has named. A control plane that an earlier release has created has
+/// no such record, and keeps reaching its nodes.
 pub fn restriction_key() -> Option<Key> {
     tenant_range("settings", "", "restricted-node-networks")
 }

@@ -20,7 +20,8 @@ use crate::store::visit;
 
 /// The number of changes that are read at a time.
 const CHANGES: usize = 4096;
-/// Indexes that have not been used for this long are deleted when another one is created, as are those of dropped clusters.
+/// When an index is created, those that have not been used for this long are deleted, and so are those of deleted
+/// clusters.
 const KEPT_FOR: Duration = Duration::from_secs(600);
 
 /// An index over some records of one cluster.

@@ -278,7 +278,7 @@ pub fn put_record(key: &Key, value: &Value) -> Op {
     Op::put(key, value.to_string())
 }
 
-/// Works like [`put_record`], for a record that expires after `ttl_ms` of cluster time.
+/// Works like [`put_record`], for a record that expires after `ttl_ms` by the clock of the replicated state.
 pub fn put_expiring_record(key: &Key, value: &Value, ttl_ms: u64) -> Op {
     Op::from(Put { key: key.bytes().clone(), value: value.to_string().into(), ttl_ms, ..Put::default() })
 }

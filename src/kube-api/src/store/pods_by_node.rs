@@ -94,8 +94,8 @@ struct PodBinding {
 }
 
 impl PodBinding {
-    /// Reads the binding from the Pod's summary if controllers or the scheduler have made one. Otherwise parses only
-    /// the needed fields, which is cheaper than making a summary.
+    /// Reads the binding from the Pod's *summary*, a cached extract of its fields, if controllers or the scheduler have
+    /// made one. Otherwise parses only the needed fields, which is cheaper than making a summary.
     fn read(key: &Key, record: &Record) -> Result<Option<Self>, ReadError> {
         match PodFacts::find(key, Revision::new(record.mod_revision), &record.value) {
             Some(summary) => Ok(Self::from_summary(&summary)),

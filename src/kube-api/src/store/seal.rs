@@ -1,5 +1,6 @@
-//! Envelope encryption of sensitive fields. Each write encrypts them with a new data key (AES-256-GCM), and the data
-//! key with the root key. Log, state, snapshots and backups only contain the result.
+//! Envelope encryption of sensitive fields, here called *sealing*. Each write encrypts them with a new data key
+//! (AES-256-GCM), and the data key with the `RootKey`, which all replicas have. Log, state, snapshots and backups
+//! only contain the result.
 //!
 //! Format: a version byte, then nonce and encrypted data key, then nonce and ciphertext. The identity of the object is
 //! the associated data, so that the secrets of one object cannot be moved into another.
@@ -49,7 +50,7 @@ pub fn seal(root: &RootKey, bound_to: &[u8], plain: &[u8]) -> Result<Vec<u8>, Se
     Ok(out)
 }
 
-/// Decrypts the result of [`seal`] for the same object, with any key of the ring.
+/// Decrypts the result of [`seal`] for the same object, with any of the keys in `root`.
 ///
 /// # Errors
 /// [`SealError::Form`] or [`SealError::Open`].
@@ -121,7 +122,8 @@ fn decrypt(under: &[u8; KEY_BYTES], bound_to: &[u8], part: &[u8]) -> Result<Vec<
 
 /// The key that encrypts the data keys of stored secrets and of signing keys. It is never in the log or the state.
 ///
-/// It is a ring of at least one key: the first is the current one, and the others only decrypt. Clones share the ring.
+/// It is a *ring*, a list of at least one key: the first is the current one, and the others only decrypt. Clones share
+/// the ring.
 #[derive(Clone)]
 pub struct RootKey(Arc<RwLock<Vec<[u8; KEY_BYTES]>>>);
 

@@ -1,5 +1,5 @@
-//! [`TenantPolicy`]: the operator's settings for a tenant, which are its budget and the Pod Security level that its
-//! Pods must meet.
+//! [`TenantPolicy`]: the operator's settings for a tenant. They are its *budget*, which limits what it may store and
+//! how many requests it may send, and the Pod Security level that its Pods must meet.
 
 use quilt_api_types::tenants::{Budget, PodSecurityLevel, UNLIMITED};
 use quilt_proto::Key;
@@ -78,7 +78,7 @@ pub fn overlay(top: Budget, base: Budget) -> Budget {
 }
 
 /// Returns the key of the record that exists while budgets are enforced. A new control plane starts with this record.
-/// One that an earlier release has created gets it from its operator.
+/// In a control plane that an earlier release has created, the operator has to turn enforcement on.
 pub fn enforcement_key() -> Option<Key> {
     tenant_range("settings", "", "enforced-budgets")
 }

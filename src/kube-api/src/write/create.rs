@@ -25,7 +25,7 @@ const GENERATED_NAMES_MAX: u8 = 8;
 /// Plans the creation of an object. A caller that must know the object's uid in advance can choose it with `uid`.
 ///
 /// # Errors
-/// The object is not admitted, or exists.
+/// Admission refuses the object, or it exists already.
 pub fn plan(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -122,8 +122,8 @@ struct NamespaceStatus {
     phase: Option<String>,
 }
 
-/// Refuses a new object if its namespace does not exist or is being deleted. Returns the compare that the namespace is
-/// unchanged at the commit.
+/// Refuses a new object if its namespace does not exist or is being deleted. Returns the transaction's precondition
+/// that the namespace is unchanged.
 fn check_namespace(write: &ObjectWrite<'_>, view: &View, name: &str) -> Result<Compare, Problem> {
     let kind = namespaces();
     let namespace = write.namespace;

@@ -1,8 +1,8 @@
 //! Establishes the CustomResourceDefinitions that are part of a manifest or a restore.
 //!
-//! Normally a controller sets a definition's condition `Established`, but only after the definition is committed. So
-//! that objects of the new kind can be in the same transaction, its plan establishes the definition itself, provided
-//! that no other definition uses its names.
+//! Normally a controller sets a definition's condition `Established`, but only after the definition is committed. A
+//! manifest or a restore may have objects of the new kind in the same transaction as the definition. So that
+//! transaction sets the condition itself, provided that no other definition uses the same names.
 
 use std::collections::BTreeSet;
 

@@ -4,7 +4,7 @@
 //! Defaults and allocated values that the manifest does not name are not changes, although they are stored.
 //!
 //! The work is charged to the request's *allowance*, its budget of time and memory. When that runs out, the comparison
-//! ends early without an error, and the caller's next charge fails.
+//! ends early without an error. The caller gets the error the next time that it charges the allowance.
 
 mod lines;
 

@@ -1,6 +1,5 @@
 //! Tests that invalid requests get the documented status and a message that says what is wrong. Nothing is stored, and
-//! the next
-//! request is served.
+//! the next request is served.
 
 use http::Method;
 use serde_json::{Value, json};
@@ -179,7 +178,8 @@ async fn invalid_objects_name_their_fields() {
     assert!(refused["message"].as_str().is_some_and(|text| text.contains("quilt.sh/placement-id")));
 }
 
-/// `kubectl debug --copy-to` and `kubectl replace --force` send the annotations of a Pod that had a node.
+/// `kubectl debug --copy-to` and `kubectl replace --force` create a Pod with the annotations that the scheduler has put
+/// on its original. These annotations are removed, and not refused.
 #[tokio::test]
 async fn copies_of_pods_forget_their_placement() {
     let plane = Plane::start().await;

@@ -101,7 +101,7 @@ async fn an_approved_request_opens_its_cluster() {
     get_with(&plane, &certificate, "/api").await.refusal(401, "Unauthorized");
 }
 
-/// The root paths address the cluster that has issued the certificate.
+/// Paths without the prefix `/clusters/{id}` address the cluster that has issued the certificate.
 #[tokio::test]
 async fn a_certificate_exists_in_one_cluster() {
     let plane = Plane::start().await;
@@ -149,8 +149,8 @@ async fn signers_check_what_they_sign() {
     assert_eq!(refused["details"]["causes"].as_array().map(Vec::len), Some(3), "{refused}");
 }
 
-/// A decision is final, and only the subresource `approval` makes one. Third-party signers set the certificate through
-/// `status`.
+/// An approval or a denial is final, and is made only through the subresource `approval`. Third-party signers set the
+/// certificate through `status`.
 #[tokio::test]
 async fn decisions_are_final() {
     let plane = Plane::start().await;

@@ -431,7 +431,7 @@ async fn large_defaults_are_sent_in_pieces() {
     let list: Value = serde_json::from_slice(&all).expect("JSON");
     assert_eq!(names(&list).len(), 24);
 
-    // The eleventh object fills the first piece.
+    // The eleventh object fills the first piece of the response.
     let page = plane.get(&format!("{DATABASES}?limit=11")).await.expect(200);
     assert_eq!(names(&page).len(), 11);
     assert_eq!(page["metadata"]["remainingItemCount"], 13);

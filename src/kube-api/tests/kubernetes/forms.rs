@@ -115,7 +115,8 @@ async fn watches_send_events_and_bookmarks_as_protobuf() {
     }
 }
 
-/// The end of such a list is rendered while it is sent, from the same snapshot as its beginning.
+/// The end of a list that is too large to keep in memory is rendered while it is sent, from the same snapshot as its
+/// beginning.
 #[tokio::test]
 async fn a_list_in_protobuf_may_be_larger_than_what_is_kept_in_memory() {
     let plane = Plane::start().await;

@@ -105,7 +105,7 @@ async fn a_kubelet_writes_only_some_fields() {
     kubelet(&plane, Method::POST, token, &json!({"spec": {}})).await.refusal(403, "Forbidden");
 }
 
-/// A kubelet changes and removes its own labels, but none that an owner has set or replaced.
+/// A kubelet changes and removes its own labels of its Node, but none that an administrator has set or replaced.
 #[tokio::test]
 async fn a_kubelet_keeps_the_labels_of_an_owner() {
     let plane = Plane::start().await;

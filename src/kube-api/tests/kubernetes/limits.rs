@@ -129,8 +129,8 @@ async fn exactly_the_limit_of_writes_passes() {
     }
 }
 
-/// A binding in one namespace does not make a user an administrator. A cluster-wide binding does, from the next request
-/// on.
+/// Administrators get the higher limit of controllers. A binding in one namespace does not make a user an
+/// administrator. A cluster-wide binding does, from the next request on.
 #[tokio::test]
 async fn administrators_have_the_limit_of_controllers() {
     let plane = limited_plane(json!({"enabled": true})).await;

@@ -1,4 +1,5 @@
-//! Tests fetching logs through the control plane, from a node whose certificate is the one that it announced.
+//! Tests fetching logs through the control plane. A node *announces* its address and the digest of its certificate in
+//! its Node object, and has to show that certificate.
 
 use std::convert::Infallible;
 use std::future::ready;

@@ -116,7 +116,8 @@ async fn protocols_share_a_node_port() {
     plane.post(SERVICES, &fixed).await.expect(201);
 }
 
-/// Other controllers may give several Services the same address. A Service with a class gets none from our pool.
+/// Other load balancer controllers may give several Services the same address. A Service with a `loadBalancerClass`
+/// gets no address from the control plane.
 #[tokio::test]
 async fn addresses_of_other_load_balancers() {
     let plane = Plane::start().await;

@@ -24,7 +24,8 @@ const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 const KUBELET: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 
-/// Starts a control plane with the owner key [`SHORT`]. Also returns the key's expiry, in seconds since the epoch.
+/// Starts a control plane with the API key [`SHORT`], which has the role `owner`. Also returns the key's expiry, in
+/// Unix seconds.
 async fn start() -> (Plane, u64) {
     let plane = Plane::start().await;
     let expires_at = plane.replica.wall_ms() / 1000 + TTL_SECS;
@@ -152,8 +153,8 @@ async fn tokens_of_service_accounts_end_with_their_requester() {
     }
 }
 
-/// A key with an expiry cannot remove the binding of its bootstrap token, and does not bind another's token by changing
-/// its description. A key without an expiry can remove the binding.
+/// A bootstrap token is tied to the expiring key that has written it. Such a key cannot remove that tie, and does not
+/// tie the token of another writer to itself by changing its description. A key without an expiry can remove the tie.
 #[tokio::test]
 async fn bootstrap_tokens_end_with_their_writer() {
     let (plane, _) = start().await;

@@ -237,7 +237,7 @@ async fn pods_with_scheduling_gates_cannot_be_bound() {
     assert_eq!(condition["type"], "PodScheduled");
     assert_eq!(condition["reason"], "SchedulingGated");
 
-    // Gates are only removed.
+    // Scheduling gates can only be removed.
     let gates = |names: &[&str]| {
         let gates: Vec<Value> = names.iter().map(|name| json!({"name": name})).collect();
         json!({"spec": {"schedulingGates": gates}})

@@ -238,7 +238,7 @@ impl Event {
         }
 
         // As in upstream, a body that was not decoded as the expected kind is only recorded if it is a patch. Any other
-        // may have been meant for another path.
+        // such body may have been meant for another path.
         let is_understood = self.sent.is_some() || action.object.is_none() || action.verb == "patch";
         if self.decision.level >= Level::Request
             && is_understood

@@ -144,7 +144,8 @@ impl Audit {
     /// Puts an event into the queue, or counts it as lost.
     pub fn record(&self, event: Event) {
         let mut queue = self.queue.lock();
-        // The blocking modes may exceed the limit: they record only admitted requests, so the excess is bounded.
+        // In the blocking modes the queue may exceed its limit. Each request has already waited for room in `admit`, so
+        // the excess is bounded.
         if queue.is_closed || self.mode == Mode::Batch && queue.is_full() {
             queue.lost += 1;
             return;

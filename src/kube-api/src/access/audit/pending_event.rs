@@ -52,8 +52,8 @@ struct Recording {
     replica: Replica,
     audit: Arc<Audit>,
     line: Arc<RequestFacts>,
-    /// The sender, and the policy's decision for it. The first sender counts: a credential that is revoked meanwhile
-    /// has still begun the request.
+    /// The sender, and the policy's decision for it. It is set by the first authentication of the request, so the event
+    /// names the sender even if its credential is revoked while the request runs.
     sender: OnceLock<(User, Decision)>,
     found: Mutex<Findings>,
 }
@@ -106,7 +106,7 @@ impl PendingEvent {
         {
             let identity = access::identity(operator.principal, Vec::new());
             audit_event.sent_by(&identity);
-            // For the role `view`, the route decides.
+            // An admin key with the role `view` is not recorded as allowed here: the handler of the route decides that.
             if identity.is_in(access::identity::MASTERS) {
                 audit_event.allowed(String::new);
             }
@@ -168,8 +168,8 @@ impl PendingEvent {
         }
     }
 
-    /// Adds an annotation to the event. It replaces an annotation with the same key, since a write can be planned
-    /// several times.
+    /// Adds an annotation to the event. It replaces an annotation with the same key, since a write that conflicts with
+    /// another is computed again.
     pub fn annotate(&self, key: &'static str, value: &str) {
         if let Some(entry) = &self.0 {
             entry.found.lock().annotations.insert(key.into(), value.to_owned());
@@ -196,8 +196,8 @@ impl PendingEvent {
         self.decided(FORBID, String::new);
     }
 
-    /// Records a decision of authorization. The last decision before the response counts: a refusal is repeated on a
-    /// newer view, and a watch is checked again.
+    /// Records a decision of authorization. The last decision before the response counts: a refused request is checked
+    /// again on a newer view of the state, and a watch is authorized repeatedly.
     fn decided(&self, decision: &str, reason: impl FnOnce() -> String) {
         let Some(entry) = &self.0 else { return };
         if self.level() == Level::None {

@@ -1,6 +1,5 @@
 //! [`Policy`]: which requests the audit log records, and how much of them. The file has upstream's format,
-//! `audit.k8s.io/v1`
-//! `Policy`: the first rule that matches a request decides.
+//! `audit.k8s.io/v1` `Policy`: the first rule that matches a request decides.
 
 use serde::Serialize;
 

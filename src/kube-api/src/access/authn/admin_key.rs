@@ -16,7 +16,8 @@ pub struct AdminKey {
     /// The name of the key. The first key of a control plane has none.
     pub name: Option<String>,
     pub role: AdminRole,
-    /// The expiry and revocation that credentials created with this key inherit. `None` if the key never expires.
+    /// The limits that credentials created with this key inherit: they expire and are revoked with it. `None` if the
+    /// key never expires.
     pub bound: Option<Arc<Bound>>,
 }
 

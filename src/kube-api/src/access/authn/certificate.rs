@@ -32,7 +32,8 @@ pub struct ClientCertificate {
     issuer: Issuer,
     /// The period of validity, in Unix seconds.
     valid: std::ops::RangeInclusive<i64>,
-    /// The expiry and revocation inherited from the short-lived credential that has approved this certificate.
+    /// Set if a short-lived credential has approved this certificate. The certificate then expires and is revoked with
+    /// that credential.
     bound: Option<Arc<Bound>>,
     /// The certificate of the authority whose signature was verified. Later requests need not verify it again.
     verified_by: OnceLock<CertificateDer<'static>>,
@@ -73,7 +74,8 @@ impl ClientCertificate {
             return None;
         }
 
-        // The signer puts the bound after the names that were requested, so only the last name counts.
+        // The signer encodes `bound` as an alternative name, after the names that the client has requested. So only the
+        // last name counts.
         let bound = match parsed.subject_alternative_name().ok()?.and_then(|names| names.value.general_names.last()) {
             Some(GeneralName::URI(uri)) => Bound::from_uri(uri),
             _ => None,

@@ -3,8 +3,8 @@
 //!
 //! A cluster has a record for each authority, under its id, and one record that names the authority in use. Every
 //! certificate names the cluster and the authority that have issued it. So an authority can be replaced while its
-//! certificates are still valid, and deleting its record revokes them all. Private keys are encrypted with the root
-//! key.
+//! certificates are still valid, and deleting its record revokes them all. Private keys are encrypted with the *root
+//! key*, which all replicas use for sensitive data.
 
 use std::ops::ControlFlow;
 use std::time::{Duration, UNIX_EPOCH};
@@ -65,7 +65,7 @@ pub(super) struct AuthorityName {
 /// An authority whose certificates are accepted.
 pub(super) struct TrustedAuthority {
     pub(super) certificate: CertificateDer<'static>,
-    /// Precondition of a write with one of its certificates: the authority is still trusted.
+    /// Precondition of a write by a client with a certificate of this authority: the authority is still trusted.
     pub(super) unchanged: Compare,
 }
 
@@ -146,7 +146,8 @@ pub(crate) fn bound_to(cluster: &str, id: &str) -> Vec<u8> {
 
 impl ClientAuthority {
     /// Returns the authority in use. If there is none, or if it expires soon, makes a new one for the caller to store.
-    /// If two replicas do so at once, one has to plan its transaction again, and then uses the authority of the other.
+    /// If two replicas do so at once, the transaction of one of them fails. That replica tries again, and then uses the
+    /// authority that the other has stored.
     ///
     /// # Errors
     /// See [`AuthorityError`].

@@ -27,8 +27,8 @@ const TOKENS_PER_PARENT_MAX: usize = 64;
 const TOKENS_PER_GROUP_MAX: usize = 1_024;
 /// The most tokens that one transaction deletes.
 const DELETIONS_MAX: usize = 100;
-/// A token ends with this many digits of the digest of its group. The records of a group are one range of keys, so that
-/// a login can count them.
+/// The text of a token ends with this many digits of the digest of its group. The records of a group's tokens are one
+/// range of keys, so that a login can count them.
 const GROUP_DIGITS: usize = 16;
 
 static ALL: LazyLock<KeyPrefix> = LazyLock::new(|| {
@@ -70,7 +70,8 @@ impl Parent {
         }
     }
 
-    /// Authenticates the parent credential. `now_ms` is cluster time, and `now_secs` is wall time.
+    /// Authenticates the parent credential. `now_ms` is cluster time (the clock of the replicated state), and
+    /// `now_secs` is wall time.
     pub(crate) fn authenticate(
         self,
         view: &View,

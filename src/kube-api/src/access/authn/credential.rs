@@ -1,6 +1,8 @@
 //! [`PresentedKeys`]: collects the credentials in a request, and tries each until one is valid. API keys and admin keys
 //! are looked up here by their digest; tokens and certificates have modules of their own.
 //!
+//!
+//! *Cluster time* is the clock of the replicated state, which all replicas share.
 //! An invalid credential is `None`, whatever is wrong with it, so that a client cannot learn which keys exist.
 
 use std::collections::BTreeMap;
@@ -37,7 +39,7 @@ pub const ADMIN_KEY_HEADER: &str = "x-quilt-admin-key";
 pub enum Principal {
     /// An operator, who belongs to no tenant.
     Admin(AdminKey),
-    /// A tenant with all its rights, by an owner key or a tenant token.
+    /// A tenant with all its rights, authenticated by an API key with the role `owner` or by a tenant token.
     Tenant {
         id: String,
         /// The id of the key. Empty for a token.
@@ -163,8 +165,8 @@ impl PresentedKeys {
         self.candidates.is_empty()
     }
 
-    /// Returns the kind of the credential, for metrics. A bootstrap token is the last candidate, since its text is also
-    /// tried as a key.
+    /// Returns the kind of the credential, for metrics. The text of a bootstrap token is also tried as a key, so such a
+    /// token is the last candidate in the list.
     pub fn method(&self) -> Method {
         match (self.candidates.first(), self.candidates.last()) {
             (_, Some(Candidate::Bootstrap(_))) => Method::BootstrapToken,
@@ -311,7 +313,7 @@ pub struct TenantRecord {
     pub id: String,
     pub name: String,
     pub disabled: bool,
-    /// Tokens of earlier epochs are revoked.
+    /// A counter that is copied into each token of the tenant. Raising it revokes the tokens with a lower value.
     pub token_epoch: u64,
     /// The time of creation, in Unix seconds.
     pub created_at: u64,
@@ -323,7 +325,7 @@ pub struct TenantRecord {
 /// A tenant whose credentials are accepted.
 #[derive(Debug)]
 pub struct ActiveTenant {
-    /// Tokens of earlier epochs are revoked.
+    /// Tokens that carry a lower value of this counter are revoked.
     pub(super) token_epoch: u64,
     /// Precondition of a write: the tenant has not changed.
     pub unchanged: Compare,

@@ -112,7 +112,7 @@ fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     }
 
     let (units, []) = value.data.as_chunks::<2>() else { return None };
-    // A zero is refused: Go drops it at the end of a name, so a kubelet would read another name than the one that was
-    // checked here.
+    // A NUL character is refused: Go drops it at the end of a name, so a kubelet would read another name than the one
+    // that was checked here.
     units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into()).filter(|next| *next != '\0')).collect()
 }

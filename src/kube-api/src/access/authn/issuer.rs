@@ -3,7 +3,8 @@
 //!
 //! An issuer has a record for each key, under the id of the key, and one record that names the key in use. A key can
 //! therefore be replaced while tokens of the old key are still valid, and deleting the record of a key revokes its
-//! tokens. Private keys are encrypted with the root key before they are stored.
+//! tokens. Before they are stored, private keys are encrypted with the *root key*, which all replicas use for sensitive
+//! data.
 //!
 //! The records of a cluster's own issuer are stored in that cluster, so they are deleted with it.
 
@@ -161,7 +162,8 @@ impl<'a> Issuer<'a> {
     }
 
     /// Returns the key in use. If there is none yet, makes the first key, for the caller to store. If two replicas do
-    /// so at once, one has to plan its transaction again, and then uses the key of the other.
+    /// so at once, the transaction of one of them fails. That replica tries again, and then uses the key that the other
+    /// has stored.
     ///
     /// `issuer` is the value of the claim `iss` for a new key.
     ///

@@ -5,8 +5,8 @@
 //! extensions is refused.
 //!
 //! `ring` signs and verifies, as it does for TLS. The crate `jsonwebtoken` is not used: it needs another cryptographic
-//! library, and compares times with the clock of the host, while the control plane's expiries count in its replicated
-//! cluster time.
+//! library, and compares times with the clock of the host, while the control plane's tokens expire by the clock of the
+//! replicated state.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

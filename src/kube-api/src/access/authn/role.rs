@@ -1,4 +1,7 @@
 //! The roles of keys. [`KeyRecord`] is a stored API key or admin key, and [`LimitedKey`] is a tenant's API key with
+//!
+//! *Cluster time* is the clock of the replicated state, which all replicas share. A credential that is created with a
+//! short-lived credential inherits a *bound* from it: it expires and is revoked with its creator.
 //! less than all rights.
 
 use std::collections::BTreeMap;
@@ -89,8 +92,8 @@ pub enum KeyKind {
     Admin,
     /// An admin key with the role `view` or an expiry.
     LimitedAdmin,
-    /// A revoked key of the kind `Admin`. The record stays, because a replica stores the key of its `bootstrap.json`
-    /// again if it has no record.
+    /// A revoked key of the kind `Admin`. Its record is not deleted, because a replica that finds no record for the
+    /// admin key in its file `bootstrap.json` stores that key again.
     Revoked,
     /// Grants everything of its tenant, and never expires.
     Tenant,

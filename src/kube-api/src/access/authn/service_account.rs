@@ -1,4 +1,6 @@
 //! Authentication by service-account tokens. A token is valid as long as its signing key, its service account and the
+//!
+//! *Cluster time* is the clock of the replicated state, which all replicas share.
 //! object that it is bound to exist, and the tenant of its cluster is not disabled.
 
 use std::collections::BTreeMap;
@@ -51,11 +53,12 @@ struct ParsedToken {
     accepted: Mutex<Option<Arc<CachedAcceptance>>>,
 }
 
-/// The result of a successful check, which holds until the token expires or one of the records changes.
+/// The result of a successful check, which is valid until the token expires or one of `records` changes.
 #[derive(Debug)]
 struct CachedAcceptance {
     authenticated: Authenticated,
-    /// The records that the check has read, with their revisions.
+    /// The stored records that the check has read, such as the signing key and the service account, with their
+    /// revisions.
     records: Vec<(Key, Revision)>,
     bound: Option<Arc<Bound>>,
 }
@@ -152,7 +155,8 @@ impl ServiceAccountToken {
         Ok(Some(reviewed.authenticated))
     }
 
-    /// Whether the token, or the bound that it has inherited, has expired by wall time or by cluster time.
+    /// Whether the token has expired by wall time or by cluster time. If a short-lived credential has requested the
+    /// token, `bound` has the expiry of that credential, which counts too.
     fn is_expired(&self, bound: Option<&Bound>, now_secs: u64) -> bool {
         let printed = [self.parsed.claims.expires_at, bound.map(|bound| bound.expires_at)];
         if printed.into_iter().flatten().any(|end| bound::has_passed(end, now_secs)) {

@@ -70,8 +70,8 @@ pub(crate) struct Claims {
     pub expires_at_ms: Option<u64>,
     /// The claim `exp`, in Unix seconds.
     pub expires_at: Option<u64>,
-    /// The expiry and revocation of the short-lived credential that has requested the token. For a token in a Secret,
-    /// they are stored in the Secret.
+    /// Set if a short-lived credential has requested the token, which then expires and is revoked with that credential.
+    /// For a token in a Secret, this is stored in the Secret instead.
     pub bound: Option<Bound>,
 }
 
@@ -193,7 +193,8 @@ impl NewToken<'_> {
     }
 }
 
-/// Signs a token for the Secret `secret`, and returns it with its id. It is valid as long as the Secret has it.
+/// Signs a token for the Secret `secret`, and returns it with its id. The token is valid as long as the Secret contains
+/// it.
 ///
 /// # Errors
 /// See [`SigningError`].

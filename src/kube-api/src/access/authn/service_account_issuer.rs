@@ -32,8 +32,8 @@ impl<'a> TokenIssuer<'a> {
         Ok(Self { store, cluster, signer, bound: None })
     }
 
-    /// Limits the tokens to the `bound` of a short-lived requester: they are revoked with it, and are never valid for
-    /// longer than was asked.
+    /// Ties the tokens to the short-lived credential that requests them, whose limits are in `bound`. The tokens are
+    /// then revoked with that credential, and are never valid for longer than was asked.
     pub(crate) const fn within(mut self, bound: Option<&'a Bound>) -> Self {
         self.bound = bound;
         self
@@ -81,7 +81,7 @@ impl<'a> TokenIssuer<'a> {
             .map_err(|error| Problem::internal(&error.to_string()))
     }
 
-    /// Returns a plan that stores the signing key if it is new, and otherwise changes nothing.
+    /// Returns the plan of a write that stores the signing key if it is new, and otherwise changes nothing.
     pub fn plan<T>(self, answer: T) -> WritePlan<T> {
         let (compares, ops) = self.claims();
         if ops.is_empty() { WritePlan::Unchanged(answer) } else { WritePlan::commit(compares, ops, answer) }

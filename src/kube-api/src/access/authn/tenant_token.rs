@@ -35,7 +35,8 @@ struct Claims {
     iat: u64,
     exp: u64,
     jti: String,
-    /// The tenant's `token_epoch` when the token was issued. Tokens of earlier epochs are revoked.
+    /// The value of the tenant's counter `token_epoch` when the token was issued. Raising that counter revokes the
+    /// token.
     token_epoch: u64,
     /// When the token expires, in cluster time.
     expires_at_cluster_ms: u64,

@@ -65,8 +65,9 @@ pub(crate) const REPLICA_TOKENS: &str = "replicatokens";
 /// Resource of the tokens that are exchanged for an admin key.
 pub(crate) const LOGIN_TOKENS: &str = "logintokens";
 
-/// Whether a restore must leave out this record: a token that may have been used up since the backup, or a key that
-/// signs tokens. Some of these may have been revoked since, which a restored record of their tenant does not show.
+/// Whether a restore from a backup must leave out the record with this key. That applies to tokens that may have been
+/// used up since the backup, and to keys that sign tokens. Signed tokens may have been revoked since the backup, which
+/// the restored record of their tenant does not show.
 #[must_use]
 pub fn spent_by_restore(key: &Key) -> bool {
     let parts = key.parts();

@@ -5,8 +5,9 @@
 //! cluster has it, and the group has no right at the API. No other client can show the group to a kubelet, because no
 //! signer puts it into a certificate and no `TokenReview` names it.
 //!
-//! The user names the cluster whose Node the replica has called. That matters because any tenant can write the address
-//! of another cluster's kubelet into a Node of its own. That kubelet asks its own cluster, which then refuses.
+//! The user name in that certificate contains the cluster whose Node the replica has called. That matters because any
+//! tenant can write the address of another cluster's kubelet into a Node of its own. That kubelet asks its own cluster,
+//! which sees another cluster in the user name and refuses.
 
 use crate::access::authz::Attributes;
 use crate::access::identity::Identity;

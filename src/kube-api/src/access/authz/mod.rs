@@ -272,7 +272,8 @@ pub(crate) fn read_roles<T>(
     read_index(&authorizer.roles, view, cluster, read)
 }
 
-/// Reads an index without the operations of `view` that are not committed yet, because all requests share the index.
+/// Reads an index. `view` may include operations that are not committed yet. They are left out here, because all
+/// requests share the index.
 fn read_index<I: Index, T>(
     indexes: &Indexes<I>,
     view: &View,

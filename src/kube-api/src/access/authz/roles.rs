@@ -277,7 +277,7 @@ fn remove_from_subject(bindings: &mut HashMap<String, BTreeMap<Key, Arc<Binding>
 #[derive(Default)]
 struct SharedRules {
     known: HashSet<Arc<[Rule]>>,
-    /// Sets that are no longer in use are dropped when there are this many.
+    /// The number of sets at which those that are no longer in use are dropped.
     cleaned_at: usize,
 }
 

@@ -100,7 +100,8 @@ impl Fixture {
     }
 }
 
-/// Masters may do everything where they exist, and tenants everything in their own clusters.
+/// Members of `system:masters` may do everything in the clusters for which their credential is valid, and tenants
+/// everything in their own clusters.
 #[tokio::test]
 async fn users_whom_no_role_limits() {
     let fixture = Fixture::new().await;

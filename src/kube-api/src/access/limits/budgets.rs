@@ -25,7 +25,8 @@ const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 const LEADERLESS_MS: u64 = 1_000;
 /// The pause before the leader is asked again for tokens that other replicas may give back.
 const RETRY: Duration = Duration::from_millis(100);
-/// The most such retries of one request. Within two renewals all other replicas have been asked to return their tokens.
+/// The most such retries of one request. They take longer than two periods of `RENEW_EVERY`, within which the leader
+/// has asked all other replicas to return their tokens.
 const RETRIES_MAX: u32 = 12;
 /// How long a user is refused after the retries have run out.
 const PAUSE_MS: u64 = 1_000;
@@ -42,7 +43,7 @@ pub(super) struct RequestBudgets {
     process: u64,
     hasher: RandomState,
     shards: [Mutex<HashMap<String, Budget>>; SHARDS],
-    /// Until when the leader is not asked, in cluster time.
+    /// Until when the leader is not asked, by the clock of the replicated state.
     leaderless_until_ms: AtomicU64,
     /// The term of the leader that has answered last.
     leader: AtomicU64,
@@ -104,7 +105,8 @@ impl RequestBudgets {
             let now_ms = self.replica.cluster_time_ms();
             self.with_share(budget, limit, |share| share.settle(&report, &grant, now_ms));
 
-            // Nothing is granted either when the window has ended on this replica's clock, and not yet on the leader's.
+            // The leader also grants nothing if the window has ended by this replica's clock, but not yet by the
+            // leader's.
             if grant.granted == 0 && (grant.wait || grant.ends_ms <= now_ms) {
                 retries += 1;
                 if retries > RETRIES_MAX {

@@ -2,7 +2,8 @@
 //! each window of time. Replicas report what they have spent, and get *tokens*, each of which allows one request. The
 //! ledger reads no clock: the time comes with each call.
 //!
-//! The tokens that replicas have spent and still hold never exceed the limit together. There are four exceptions:
+//! The sum of the tokens that replicas have spent and those that they still hold never exceeds the limit. There are
+//! four exceptions:
 //! - requests that were served without a leader;
 //! - tokens that are granted before all replicas have reported to a new leader;
 //! - requests that a former leader has served itself, if it is gone;
@@ -16,7 +17,7 @@ use quilt_proto::leader_service::{BudgetGrant, BudgetReport};
 pub(super) const LEASE_MS: u64 = 5_000;
 /// The tokens of a replica that no longer reports are given to other replicas this long after its last report.
 const LOST_AFTER_MS: u64 = LEASE_MS + 1_000;
-/// How long a new leader grants single tokens, because not all replicas have reported to it yet.
+/// How long a new leader grants only one token at a time, because not all replicas have reported to it yet.
 const LEARNING_MS: u64 = 1_000;
 /// A replica gets at most the remaining tokens divided by this number.
 const BLOCK_DIVISOR: u32 = 8;
@@ -38,7 +39,7 @@ pub(super) struct Ledger {
 #[derive(Debug, Default)]
 struct Window {
     ends_ms: u64,
-    /// One share for each process that has reported.
+    /// The tokens of each replica process that has reported.
     shares: Vec<ReplicaShare>,
 }
 
@@ -91,7 +92,8 @@ impl Ledger {
                 share.held = 0;
             }
         } else if is_running {
-            // Replicas that had no leader have begun windows of their own. The first one to end counts for all.
+            // Replicas that had no leader have begun windows of their own. The earliest end of these windows applies to
+            // all replicas.
             window.ends_ms = window.ends_ms.min(report.ends_ms);
         }
 

@@ -39,7 +39,7 @@ impl ClusterOwners {
         Some(owner)
     }
 
-    /// Returns the rate limit of a tenant as a whole, which is a part of its budget.
+    /// Returns the limit on the requests per minute of a tenant as a whole, which is stored in the tenant's policy.
     pub(super) fn limit(&self, tenant: &Arc<str>, view: impl FnOnce() -> View) -> Option<Limit> {
         if let Some(known) = self.limits.lock().get(tenant) {
             return *known;

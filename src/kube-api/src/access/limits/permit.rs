@@ -1,6 +1,9 @@
 //! [`Permit`]: admits a request under the limits of its user and tenant.
 //!
 //! A request first counts against the *budgets* of requests per minute. A watch then counts among its user's open
+//!
+//! The *gate* limits the memory and CPU time of each tenant's requests. It also limits the bytes of responses that a
+//! tenant's clients have not read yet: a tenant below that limit has *room*.
 //! watches. Any other request waits for *seats*, which bound how much a replica works on at once.
 
 use std::sync::Arc;
@@ -54,7 +57,7 @@ impl<'a> Demand<'a> {
 /// The purpose of a request, as far as the limits distinguish it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// A node shows that it is alive. Such a request may use the reserve of the shared pools.
+    /// A node shows that it is alive. Such a request may use the reserved part of the resources that tenants share.
     Heartbeat,
     Other,
 }
@@ -95,8 +98,8 @@ impl Limits {
         Ok(gate::identify(&holder, TenantState::Active).await?)
     }
 
-    /// Reports to the gate that an agent of `cluster` sends the current request. Its token stays valid while its tenant
-    /// is disabled.
+    /// Reports to the gate that an agent of `cluster` sends the current request. The agent's token stays valid while
+    /// its tenant is disabled.
     pub async fn identify_agent(&self, cluster: &str, purpose: Purpose) -> Result<(), Problem> {
         let view = self.replica.own_view();
         let Some(tenant) = self.owners.find_tenant(cluster, || view.clone()) else { return Ok(()) };
@@ -152,8 +155,8 @@ impl Limits {
         Ok(permit)
     }
 
-    /// Whether a Lease or a heartbeat that writes this many bytes need not be counted. If so, the bytes are taken from
-    /// the user's free bytes.
+    /// Whether a write of this many bytes to a Lease, or a heartbeat, is exempt from the budgets. Each user may write a
+    /// limited number of such free bytes, from which this write is then deducted.
     pub fn is_free(&self, identity: &Identity, bytes: usize) -> bool {
         self.free_writes.take(budget_user(identity), bytes, self.replica.cluster_time_ms())
     }
@@ -168,8 +171,8 @@ impl Limits {
         tenant: Option<&Arc<str>>,
         demand: &Demand<'_>,
     ) -> Result<Standing, Refused> {
-        // A page of the console lists many kinds at once. Its reads have a budget apart from kubectl's, of the size for
-        // administrators.
+        // A page of the web console lists many kinds at once. So its reads have a budget of their own, separate from
+        // kubectl's and as large as that of an administrator.
         let is_console =
             matches!(demand.class, Class::Get | Class::List) && identity.guards.iter().any(console_token::is_guard);
         let demand = &Demand { is_by_administrator: demand.is_by_administrator || is_console, ..*demand };
@@ -209,8 +212,8 @@ impl Limits {
     fn tenant_budget<'a>(&self, identity: &Identity, tenant: &'a Arc<str>) -> Option<(String, LimitOwner<'a>, Limit)> {
         let limit = self.limit_of(tenant)?;
 
-        // Nodes count apart, so that no user keeps them from reporting. These names have no space, unlike those of users'
-        // budgets.
+        // A tenant's nodes have a separate budget, so that no user keeps them from reporting. The names of tenant
+        // budgets contain no space, so they cannot collide with the names of users' budgets.
         let is_node = identity.is_in(NODES) || identity.is_in(JOINING_NODES);
         let (prefix, holder) =
             if is_node { ("nodes/", LimitOwner::NodesOf(tenant)) } else { ("tenant/", LimitOwner::Tenant(tenant)) };
@@ -248,7 +251,8 @@ fn budget_user(identity: &Identity) -> Arc<str> {
     match &identity.scope {
         Scope::Cluster(id) => [id.as_str(), " ", name.as_str()].concat().into(),
         Scope::Tenant(_) if identity.kind == IdentityKind::Tenant => {
-            // The first guard is the record of the key, or that of the issuer of a token.
+            // `guards` names the stored records on which the credential depends. The first is the record of the API
+            // key, or that of the issuer of a token.
             let record = identity.guards.first().map_or(&b""[..], |guard| &guard.key[..]);
             let name_of_key = record.split(|byte| *byte == 0).nth(NAME_PART).unwrap_or_default();
             let digits = name_of_key.get(..KEY_DIGITS).unwrap_or(name_of_key);
@@ -277,7 +281,8 @@ impl Permit {
                 return Ok(working);
             }
 
-            // The seat is released while waiting, because lists need it to send the chunks that take up the room.
+            // The seat is released while waiting for room, because lists need seats to send their remaining chunks,
+            // which frees room.
             drop(working);
             gate::wait_for_room(*first_wait.get_or_insert_with(Instant::now)).await?;
             tokio::task::yield_now().await;
@@ -324,15 +329,15 @@ fn send_chunks_in_turns(body: Body, mut place: QueuePlace) -> Body {
     }))
 }
 
-/// Waits for the seats for a chunk. Also returns the claim on room for unread responses, if the list had to wait for
-/// that.
+/// Waits for the seats for a chunk. If the list also had to wait for room, returns its reservation of that room too.
 async fn wait_for_turn(place: &QueuePlace) -> Result<(Option<Working>, Option<Claim>), Full> {
     let working = place.queue.begin(&place.waiting).await.ok();
     if gate::has_room() {
         return Ok((working, None));
     }
 
-    // The seat is released while waiting, because other lists need it to send the chunks that take up the room.
+    // The seat is released while waiting for room, because other lists need seats to send their remaining chunks, which
+    // frees room.
     drop(working);
     let room = gate::wait_for_room(Instant::now()).await?;
     Ok((place.queue.begin(&place.waiting).await.ok(), room))

@@ -26,7 +26,7 @@ pub(crate) const SEATS: PoolSpec = PoolSpec {
 /// The number of tenants that are remembered before the ones without requests are removed.
 const TENANTS_KEPT: usize = 1_000;
 
-/// A user with this many waiting requests floods the replica.
+/// A user with this many waiting requests counts as flooding the replica.
 const FLOOD: usize = 16;
 /// The pause before each chunk of a flooding user's list, while another tenant uses the replica. A thread that never
 /// pauses keeps its CPU for milliseconds at a time, and everything else that is scheduled there waits.
@@ -35,7 +35,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 pub(super) struct SeatQueue {
     gate: Arc<Gate>,
     seats: Arc<Pool>,
-    /// The share of each tenant, as a pool for its users.
+    /// For each tenant, the pool in which its users share the tenant's seats.
     users: Mutex<HashMap<Arc<str>, Weak<Pool>>>,
 }
 

@@ -54,7 +54,7 @@ pub struct Settings {
     pub controllers: u32,
     /// Watches of a user that are open at once, on one replica.
     pub watches: u32,
-    /// Requests of a user that wait for their turn, on one replica.
+    /// Requests of a user that may be queued, on one replica.
     pub queue: u32,
     /// Limits for certain users, groups or namespaces. The first one that applies counts.
     pub rules: Vec<Rule>,
@@ -127,8 +127,8 @@ impl Settings {
         tenant_range("settings", "", "limits")
     }
 
-    /// Returns the settings that a new control plane starts with. Without a record nothing is limited, as in control
-    /// planes that are older than the limits.
+    /// Returns the settings that a new control plane starts with. If no settings are stored, nothing is limited, as in
+    /// control planes that were created before the limits existed.
     #[must_use]
     pub fn for_new_control_plane() -> Self {
         Self { enabled: true, ..Self::default() }
@@ -217,7 +217,7 @@ impl Settings {
         self.watches.saturating_mul(if is_shared { ON_EVERY_NODE_WATCHES } else { 1 })
     }
 
-    /// Whether only its roles can give this identity more than the limits of ordinary users.
+    /// Whether this identity has the limits of ordinary users, unless its RBAC roles make it an administrator.
     pub(crate) fn is_ordinary(identity: &Identity) -> bool {
         identity.kind == IdentityKind::User
             && !identity.user.starts_with(SYSTEM_PREFIX)

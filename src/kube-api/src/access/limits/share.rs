@@ -66,8 +66,8 @@ pub(super) struct Share {
 
 impl Share {
     /// Returns the share of a user whom this replica does not know, or has forgotten. The leader may still know the
-    /// sequence number of an earlier report, and ignores older ones. So the numbers begin with the time in
-    /// microseconds, which grows faster than they do.
+    /// sequence number of an earlier report, and ignores reports with lower numbers. So the first sequence number is
+    /// the time in microseconds, which grows faster than reports are sent.
     pub(super) fn new(now_ms: u64) -> Self {
         Self { sequence: now_ms.saturating_mul(1_000), ..Self::default() }
     }

@@ -1,6 +1,9 @@
-//! A discrete-event simulation of replicas that share one user's request budget through tokens from the leader.
+//! A discrete-event simulation of replicas that share one user's request *budget*, which is a number of requests in
+//! each window of time. The leader grants *tokens* to the replicas, one for each request, and they report what they
+//! have spent.
+//!
 //! Messages take random times, overtake each other and get lost, and leaders change. The tests check that the user gets
-//! exactly the limit, and no refusal before.
+//! exactly the limit, and is not refused before reaching it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};

@@ -83,7 +83,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Adds the compare that `key` is unchanged when the transaction commits.
+    /// Adds the precondition that `key` is unchanged when the transaction commits.
     pub(super) fn rely_on(&mut self, key: &Key) -> Result<(), Problem> {
         let revision = self.view.revision_of(key)?.unwrap_or(Revision::ZERO);
         self.add(vec![Compare::at(key, revision)], Vec::new())
@@ -95,7 +95,7 @@ impl Draft {
         let (group, plural) = resource_of(key);
         let (_, version) = split_api_version(field::text_or_empty(object, &["apiVersion"]));
 
-        // Writing a definition makes the cached kinds of its group outdated.
+        // Writing a CustomResourceDefinition makes the cached kinds of its group outdated.
         if (group, plural) == DEFINITIONS {
             self.kinds.remove(key.parts().name.split_once('.').unwrap_or_default().1);
         }

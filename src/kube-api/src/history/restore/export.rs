@@ -72,7 +72,7 @@ fn read_export(
     let head = Export {
         api_version: "v1".into(),
         kind: "List".into(),
-        // The cluster's record has all fields of the export's `cluster`, and more.
+        // The stored record of the cluster has all fields of the export's `cluster`, and more.
         cluster: Some(serde_json::from_value(json!(cluster)).map_err(|error| Problem::internal(&error.to_string()))?),
         namespace: scope.namespace.clone(),
         revision: view.revision().get(),

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
     use crate::write::field_changes::between_masking;
 
-    /// The allowance of a request whose client has left.
+    /// A resource meter that refuses all further work, as for a request whose client has disconnected.
     struct Spent;
 
     impl allowance::Meter for Spent {

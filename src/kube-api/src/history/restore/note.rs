@@ -1,7 +1,7 @@
 //! [`Note`]: a remark about one object in the report of a restore.
 //!
-//! The planner also decides on some notes, such as whether a PersistentVolumeClaim has got its data back. Those have a
-//! variant each, and become text only when the report is written.
+//! Some notes also drive decisions of the code that plans the restore, such as whether a PersistentVolumeClaim
+//! (*claim*) has got its data back. Those notes have a variant each, and become text only when the report is written.
 
 use std::fmt;
 

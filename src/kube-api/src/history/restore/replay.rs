@@ -1,6 +1,8 @@
 //! Computes what an object would be without some of its writes, for an undo.
 //!
 //! Like a rebase in Git, it starts from the version before the writes that are *left out*, and applies all other writes
+//!
+//! A *step* is a run of consecutive writes that are applied again as one. A *claim* is a PersistentVolumeClaim.
 //! again with a three-way merge. A later write that cannot be applied is a *conflict*.
 
 use std::rc::Rc;
@@ -53,11 +55,11 @@ pub(super) struct Replayed {
 enum WriteRole {
     /// The write is being undone.
     LeftOut,
-    /// A controller, a node or an operator has made the write.
+    /// A controller, a node or a Kubernetes operator has made the write.
     Automatic,
     Person,
-    /// A restore has made the write. It forms one step with the writes before it, so that those which it has taken back
-    /// are no conflict.
+    /// A restore has made the write. It forms one step with the writes before it, so that the writes which that restore
+    /// has taken back do not count as conflicts.
     Restore,
 }
 
@@ -345,9 +347,9 @@ fn replay_step(
             *owners = Rc::clone(&new.owners);
         } else if old.owners != new.owners {
             let applied = apply::replay_owners(Rc::make_mut(owners), &old.owners, &new.owners);
-            // If a manager has applied a value that was there already, it would have set that value without the
-            // left-out writes. So the value is removed from `old`, to appear as a change. A restore only repeats
-            // values, and does not count.
+            // A field manager may have applied a value that the object had already. Without the left-out writes, that
+            // apply would have set the value. So the value is removed from `old`, to appear as a change. This is not
+            // done for a restore, which only repeats values.
             if step.role != WriteRole::Restore && !applied.is_empty() && own.part != old.part {
                 owners::remove_leaves(Rc::make_mut(&mut old.part), &applied.to_value(), &Map::new())?;
             }
@@ -374,7 +376,7 @@ fn apply_step(
     let is_restore = step.role == WriteRole::Restore;
     match (&mut *object, old, new) {
         (Some(own), None, Some(new)) => {
-            // A restore gives Pods and claims another uid, and may give one to an otherwise equal object.
+            // A restore gives Pods and claims a new uid, and may give a new uid to an otherwise unchanged object.
             let is_renewed = is_restore && (matches!(resource_of(key), PODS | CLAIMS) || own.part == new.part);
             if own.uid != new.uid && !is_renewed && !rules::is_default_account(key) {
                 return Ok(Some("has created it again".into()));

@@ -142,7 +142,7 @@ pub(super) fn is_gone(view: &View, key: &Key) -> Result<bool, Problem> {
 }
 
 /// Where to find the content of a selected object. A parsed object takes many times the memory of its text, so it is
-/// parsed again when its turn comes.
+/// not kept, but parsed again when it is needed.
 pub(super) enum ObjectContent {
     /// The object is in the source.
     InSource,
@@ -345,8 +345,8 @@ impl<'a> Selection<'a> {
         Ok(())
     }
 
-    /// Adds the claims that the selected StatefulSets have given up by being scaled down or deleted. Otherwise their
-    /// Pods would get empty claims, or keep the empty ones that they have got.
+    /// Adds the claims that were deleted when the selected StatefulSets were scaled down or deleted. Otherwise their
+    /// Pods would get new, empty claims, or keep the empty ones that they have got since.
     fn add_scaled_claims(&mut self, target: &View) -> Result<(), Problem> {
         let is_wanted = |key: &&Key| resource_of(key) == rules::SETS && !self.source.is_sent();
         for key in Vec::from_iter(self.objects.keys().filter(is_wanted).cloned()) {
@@ -463,8 +463,8 @@ pub(super) fn map_dependents(source: &ObjectSource, roots: &[Key]) -> Result<Has
     Ok(dependents)
 }
 
-/// Lists the objects that are deleted with `root`, claims first. Objects that controllers have made for owners that go
-/// too are left out, unless they are claims.
+/// Lists the objects that are deleted with `root`, claims first. Objects that controllers have made for owners that are
+/// deleted too are left out, unless they are claims.
 ///
 /// `dependents` comes from [`map_dependents`], and `surplus` holds the other objects that the restore deletes.
 pub(super) fn list_contents(

@@ -1,5 +1,5 @@
-//! Limits the memory of restores and exports. Each request has a largest [`ObjectsSize`], and a large one needs a
-//! [`RestoreSlot`], of which a replica has only a few.
+//! Limits the memory of restores and exports. The [`ObjectsSize`] of each request is limited, and a large request also
+//! needs a [`RestoreSlot`], of which a replica has only a few.
 
 use std::sync::{Arc, OnceLock};
 
@@ -12,8 +12,8 @@ use serde_json::Value;
 use crate::http::problem::Problem;
 use crate::kubernetes::context::Api;
 
-/// A request of up to this size needs no slot. It is the body size of any other request, so the ordinary request limits
-/// bound how many of these there are.
+/// A request of up to this size needs no slot. Any other request may have a body of this size too, so the ordinary
+/// request limits are enough for such restores.
 const FREE_BYTES: usize = 3 << 20;
 /// Ordinary objects take about 16 times their text once they are parsed.
 const FREE_PARSED_BYTES: usize = 16 * FREE_BYTES;
@@ -65,8 +65,8 @@ impl ObjectsSize {
     }
 }
 
-/// One request's claim on the pool for large restores. It is taken once the request turns out to be large, and held
-/// until this is dropped.
+/// One request's slot for a large restore. It is taken once the request turns out to be large, and held until this
+/// value is dropped.
 pub(super) struct RestoreSlot {
     pool: Arc<Pool>,
     holder: Holder,

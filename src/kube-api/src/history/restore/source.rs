@@ -369,7 +369,8 @@ pub(super) fn parse(root: &RootKey, key: &Key, kind: &str, record: &Record) -> R
             .map_err(|error| Problem::internal(&format!("{} is corrupt: {error}", rules::describe(key)))),
     };
 
-    // A parser also fails when its request is cancelled or has used up its allowance. That error takes precedence.
+    // A parser also fails when its request is cancelled or has exceeded its limit of memory or CPU time. That error
+    // takes precedence.
     allowance::charge()?;
     parsed
 }

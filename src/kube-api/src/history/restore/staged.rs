@@ -43,7 +43,7 @@ const BATCH_STEPS: usize = 250;
 const BATCH_BYTES: usize = 1 << 20;
 const PIECE_BYTES: usize = 512 << 10;
 
-/// The admitted write of one object.
+/// The write of one object, which has already passed admission control.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Step {
     /// The object's group, resource, namespace and name.
@@ -57,8 +57,8 @@ pub(super) struct Step {
     /// Whether this step belongs in the same batch as the step before it.
     #[serde(skip)]
     follows_at_once: bool,
-    /// Whether controllers may delete the object before its turn, because its Namespace, definition or owner is being
-    /// deleted.
+    /// Whether controllers may delete the object before this step is written, because its Namespace,
+    /// CustomResourceDefinition or owner is being deleted.
     pub(super) is_endangered: bool,
     /// Whether an update undoes a change of the finalizers. Otherwise they stay as they are.
     #[serde(default)]
@@ -114,7 +114,7 @@ impl Receipt {
         Ok(Running::read(view, cluster)?.map(|running| running.receipt).filter(|receipt| receipt.report.id == id))
     }
 
-    /// Returns the compares that this restore has not been done yet, and that no restore is running.
+    /// Returns the preconditions that this restore has not been done yet, and that no restore is running.
     pub(super) fn guards(&self, cluster: &str) -> Result<[Compare; 2], Problem> {
         Ok([record_key(cluster, &self.report.id)?, Running::key(cluster)?].each_ref().map(Compare::absent))
     }
@@ -128,10 +128,10 @@ impl Receipt {
 #[derive(Deserialize, Serialize)]
 pub(super) struct Running {
     pub(super) receipt: Receipt,
-    /// The key that encrypts the pieces, itself encrypted with the root key. A new root key thus has to encrypt only
-    /// this field again.
+    /// The key that encrypts the pieces, itself encrypted with the control plane's root key. When the root key is
+    /// rotated, only this field has to be encrypted again.
     sealed_key: String,
-    /// The common prefix in the keys of the pieces: the cluster time, and a random part.
+    /// The common prefix in the keys of the pieces: the time by the clock of the replicated state, and a random part.
     staging: String,
     pub(super) batches: usize,
     /// The batch of the next step.
@@ -157,7 +157,7 @@ pub(super) fn pieces_prefix(cluster: &str) -> Result<KeyPrefix, Problem> {
     KeyPrefix::resource(cluster, INTERNAL_GROUP, PIECES).map_err(record_error)
 }
 
-/// Returns the cluster time at which the staging of a piece began.
+/// Returns when the staging of a piece began, by the clock of the replicated state.
 pub(super) fn staged_at_ms(piece: &Key) -> u64 {
     piece.parts().namespace.split('-').next().and_then(|time| time.parse().ok()).unwrap_or(0)
 }
@@ -202,7 +202,8 @@ impl Running {
                 store.replica.propose(Txn::new(Vec::new(), vec![put]), deadline).await?;
                 keys.push(key);
 
-                // The proposal may have completed without waiting. Yielding lets a request that was cancelled end here.
+                // The Raft proposal above may have completed without ever suspending this task. Yielding lets a request
+                // that was cancelled end here.
                 tokio::task::yield_now().await;
             }
             batches += 1;

@@ -1,6 +1,8 @@
 //! Selects the objects of an undo, each as it would be without the undone *command*, such as one run of kubectl.
 //!
 //! These are the objects that the command wrote, and those that were deleted as a consequence, such as the contents of
+//!
+//! A *conflict* is a later change that keeps the undo from taking back a write. A *claim* is a PersistentVolumeClaim.
 //! a deleted Namespace. The writes that follow from the command in this way are its [`Cascade`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +60,8 @@ pub(super) struct Cascade {
     pub(super) after: Revision,
     /// The writes end before this revision, if it is set.
     pub(super) until: Option<Revision>,
-    /// Whether the object would have gone in any case, so that every user's writes count, and not only automatic ones.
+    /// Whether the object would have been deleted in any case. Then the cascade includes the writes of every user, and
+    /// not only those of controllers and other automatic writers.
     pub(super) is_total: bool,
 }
 
@@ -178,7 +181,8 @@ impl Undo {
         Ok(objects)
     }
 
-    /// Adds the proven consequences and their dependents to `objects`, and names the suspected ones.
+    /// Adds the objects that were provably deleted as a consequence of the command, and their dependents, to `objects`.
+    /// Objects for which that is only suspected are named in the report.
     fn follow_consequences(
         &self,
         consequences: Consequences,
@@ -261,7 +265,7 @@ impl Undo {
             return Ok(None);
         }
 
-        // The cascade ends where the name is used again, because that is another object.
+        // The cascade ends where an object of the same name is created again, because that is another object.
         let later = cascade.map(|cascade| read_changes(view, key, cascade.after)).transpose()?.unwrap_or_default();
         let created =
             later.iter().find(|(_, change)| change.kind() == ChangeKind::Create).map(|(revision, _)| *revision);
@@ -273,7 +277,7 @@ impl Undo {
             own.is_some_and(|own| own.contains(&revision)) || cascade.is_some_and(is_carried_on)
         })?;
 
-        // The command has changed only the status, as of a quota that it was charged to.
+        // The command has changed only the status of this object, as when it has raised the usage of a ResourceQuota.
         if cascade.is_none() && !replayed.had_effect {
             return Ok(Some(Replayed::default()));
         }

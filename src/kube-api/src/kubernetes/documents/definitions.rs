@@ -41,7 +41,7 @@ pub(super) struct Definition {
 
 impl ServedKinds {
     pub(super) async fn read(request: &ClusterRequest) -> Result<Self, Problem> {
-        // The newest view is needed, because a client may have seen on another replica that a definition is
+        // The newest state is needed, because a client may have seen on another replica that a definition is
         // established.
         let view = request.newest_view().await?;
         let cluster = request.cluster.id.as_str();

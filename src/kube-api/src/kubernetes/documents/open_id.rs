@@ -32,8 +32,9 @@ pub(crate) async fn configuration(request: &ClusterRequest) -> Result<Response<B
     let own = issuer(request.cluster.id.as_str());
     let issuer = keys.iter().find(|key| key.signs).map_or(&own, |key| &key.issuer);
 
-    // The URL of the keys names this replica's address, which unlike the issuer is also known outside of the cluster. A
-    // Pod cannot reach a loopback address of its host, so it gets the issuer then.
+    // The URL of the keys names this replica's address, which unlike the issuer's host name is also known outside of
+    // the cluster. But if that address is a loopback address, a Pod cannot reach it, so a Pod then gets a URL below the
+    // issuer.
     let is_pod = request.authorized.as_ref().is_some_and(|it| matches!(it.identity.kind, IdentityKind::ServiceAccount));
     let reachable = request.api.options.advertise.filter(|address| !(is_pod && address.ip().is_loopback()));
     let base = reachable.map(|address| {

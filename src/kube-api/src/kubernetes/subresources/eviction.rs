@@ -161,7 +161,8 @@ fn take_disruption(budget: &mut Value, pod: &str, now: &str) -> Result<(), Statu
                 format!("needs {} healthy pods and has {} currently", count("desiredHealthy"), count("currentHealthy"))
             }
         };
-        // The refusal loses its `Retry-After`, with which a client would try ten times before it informs its user.
+        // The `Retry-After` is removed from the refusal. With it, a client would try ten times before it informs its
+        // user.
         let refusal = Status { details: None, ..refusal };
         return Err(refusal.with_cause("DisruptionBudget", format!("The disruption budget {name} {why}"), ""));
     }

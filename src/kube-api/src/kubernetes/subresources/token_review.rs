@@ -45,8 +45,8 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let status = match token.identify(&view, &authorized.cluster, audiences)? {
         Some((identity, audiences)) => {
             let Identity { user, uid, mut groups, extra, .. } = identity;
-            // An authentication webhook may name any group, and a kubelet would take a member of this one for the
-            // control plane.
+            // An authentication webhook may name any group. The group `CONTROL_PLANE` is removed, because a kubelet
+            // would take its members for the control plane.
             groups.retain(|group| group != CONTROL_PLANE);
             let user = json!({"username": user, "uid": uid, "groups": groups, "extra": extra});
             json!({"authenticated": true, "user": user, "audiences": audiences})

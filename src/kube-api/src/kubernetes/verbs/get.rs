@@ -32,7 +32,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     }
 
     let Some(record) = record.filter(|record| !is_hidden(request, &key, record)) else {
-        // The Lease of an agent's node is not stored, but made up on request.
+        // The Lease of an agent's node is not stored, but synthesized on request.
         let lease = Box::pin(node_lease::build_agent_lease(request, &view)).await?;
         let lease = lease.ok_or_else(|| Problem::not_found(&request.kind, &request.name))?;
         return respond_value(
@@ -50,8 +50,9 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     respond(StatusCode::OK, form.encoding, json.freeze())
 }
 
-/// Whether the object is hidden from this client. Helm refuses to install an object that exists and is not its own, so
-/// it must not see the placeholder APIService that an installation of metrics-server replaces.
+/// Whether the object is hidden from this client. The control plane has a placeholder APIService for metrics, which an
+/// installation of metrics-server replaces. Helm must not see it, because Helm refuses to install an object that exists
+/// and is not its own.
 fn is_hidden(request: &KubeRequest, key: &Key, record: &Record) -> bool {
     let parts = key.parts();
     let is_helm = |agent: &HeaderValue| agent.to_str().is_ok_and(|agent| agent.to_ascii_lowercase().contains("helm"));

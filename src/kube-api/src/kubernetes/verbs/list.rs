@@ -59,8 +59,8 @@ struct Token {
     /// How many objects follow. The first page counts them, so that later ones need not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     left: Option<u64>,
-    /// The cluster time at which the snapshot expires. Wall clocks are not used, since those of replicas may differ or
-    /// jump.
+    /// When the snapshot expires, in *cluster time*, the clock of the replicated state. Wall clocks are not used, since
+    /// those of replicas may differ or jump.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     until: Option<u64>,
 }

@@ -181,11 +181,11 @@ enum Wakeup {
     Unavailable,
     /// The client may not watch any more.
     Refused(Problem),
-    /// The definition of the custom kind was changed or deleted at this revision.
+    /// The CRD of the custom kind was changed or deleted at this revision.
     Redefined(Revision),
 }
 
-/// Waits for a change of a custom kind's definition, and returns its revision. Never completes for a built-in kind.
+/// Waits for a change of a custom kind's CRD, and returns its revision. Never completes for a built-in kind.
 async fn wait_for_redefinition(definition: &mut Option<EventStream>) -> Revision {
     match definition {
         Some(changes) => match changes.next().await {
@@ -201,7 +201,7 @@ struct Watcher {
     source: ChangeSource,
     /// The changes that the source has returned and that are not sent yet.
     ready: VecDeque<Delivery>,
-    /// The changes of a custom kind's definition.
+    /// The changes of a custom kind's CRD.
     definition: Option<EventStream>,
     /// The request. It is kept only to look up a custom kind again, and to get the current time for Tables.
     request: Option<Box<KubeRequest>>,
@@ -330,7 +330,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Looks up the custom kind again, after its definition has changed at `revision`.
+    /// Looks up the custom kind again, after its CRD has changed at `revision`.
     async fn renew_kind(&mut self, revision: Revision) {
         let Some(request) = &mut self.request else { return };
         match request.renew_kind().await {
@@ -394,7 +394,7 @@ impl Watcher {
                 continue;
             }
 
-            // If the tenant has no room to keep the event, the watcher reads it again later.
+            // If the tenant has used up its memory for unsent events, the watcher reads this event again later.
             let Some(change) = self.source.feed.backlog.keep(&event) else {
                 self.source.rewind_to(&event);
                 break;

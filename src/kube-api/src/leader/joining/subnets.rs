@@ -1,6 +1,6 @@
-//! Repairs the assignment of Pod subnets where no write of a Node has done it. It gives subnets to Nodes that were
-//! created before subnets were assigned or found none free, and releases the subnets of Nodes that a controller has
-//! removed.
+//! A write of a Node usually assigns or releases its Pod subnet. This module repairs the cases in which that has not
+//! happened. It gives subnets to Nodes that were created before subnets were assigned, or when none was free. It also
+//! releases the subnets of Nodes that a controller has removed.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::write::admission::Part;
 use crate::write::lifecycle::pod_cidr;
 use crate::write::{Attempts, ObjectWrite, Writer, update};
 
-/// Deletes the records of subnets whose Node does not exist.
+/// Deletes the records that reserve a subnet for a Node that does not exist.
 pub(super) async fn release_unused(writer: &Arc<Writer>, view: &View, cluster: &Cluster) -> Result<(), Problem> {
     let Some(prefix) = Subnets::prefix(&cluster.id) else { return Ok(()) };
 

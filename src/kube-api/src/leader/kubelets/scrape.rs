@@ -32,8 +32,8 @@ use crate::store::{Head, NODES, PAGE, PODS, contains, corrupt, directory};
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// A kubelet that takes longer counts as slow.
 const SLOW: Duration = Duration::from_secs(2);
-/// The delay of the first round, which reads every cluster and must not compete with the requests that have waited for
-/// a leader.
+/// The delay before a new leader first searches for kubelets. That search reads every cluster, and must not compete
+/// with the requests that have waited for a leader.
 const FIRST_ROUND_AFTER: Duration = Duration::from_millis(500);
 /// The largest response. Each container takes about a kilobyte.
 const BODY_BYTES_MAX: usize = 4 << 20;
@@ -59,7 +59,7 @@ async fn follow_nodes(api: &Arc<Api>, interval: Duration) {
             followed.remove(&ended);
         }
 
-        // A cluster that cannot be read now, such as one that is being deleted, is tried again in the next round.
+        // A cluster that cannot be read now, such as one that is being deleted, is tried again in the next iteration.
         for cluster in directory::all(&api.replica.own_view()).unwrap_or_default() {
             for node in list_kubelets(api, &cluster.id).await.unwrap_or_default() {
                 let is_new = followed.insert((cluster.id.clone(), node.clone()));
@@ -165,7 +165,8 @@ impl Kubelet {
         let Some(usage) = meter.record(&node, self.own_pods(scrape)?) else { return Ok(()) };
 
         let usage = vec![ReportedUsage { cluster: self.cluster.clone(), node: self.node.clone(), usage }];
-        // The report has no heartbeat: only the kubelet itself can show that it reaches the control plane.
+        // This request also carries the heartbeats of agents, but none is added here: only the kubelet itself can show
+        // that it reaches the control plane.
         let report = HeartbeatsRequest { usage, ..HeartbeatsRequest::default() };
         let _not_leading = self.api.replica.request_leader(&report, TIMEOUT).await;
         Ok(())

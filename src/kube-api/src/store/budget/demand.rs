@@ -14,8 +14,8 @@ use super::ledger::{Amounts, Ledger, listed_cluster, tenant_of_record};
 use super::rules::Reserve;
 use crate::store::{Head, contains};
 
-/// An update that adds no more than this counts as keeping an object running. A larger update is treated like a
-/// creation.
+/// An update that adds no more than this counts as routine upkeep of a running object. A larger update is treated like
+/// a creation.
 pub(super) const SMALL_BYTES: i64 = 4 << 10;
 /// A larger Lease is data, not a heartbeat.
 const LEASE_BYTES_MAX: i64 = 2 << 10;
@@ -30,7 +30,7 @@ const SIGNING_KEYS: [&str; 4] = ["issuers", "signingkeys", "clientissuers", "cli
 struct KeyedPut<'a> {
     key: Key,
     put: &'a Put,
-    /// Whether the key exists, if a compare says so.
+    /// Whether the key exists, if a precondition of the transaction says so.
     exists: Option<bool>,
 }
 
@@ -113,8 +113,8 @@ impl<'a> Puts<'a> {
         }
     }
 
-    /// Returns the usage of the clusters whose own records the transaction writes. Their first objects are stored
-    /// already, and count for the tenant from now on.
+    /// Returns the usage of the clusters that the transaction enters into the directory of clusters. The first objects
+    /// of such a cluster are stored before its entry, and count for the tenant from now on.
     pub(super) fn adopted(&self, ledger: &Ledger) -> Amounts {
         let mut sum = Amounts::default();
         let clusters = self.0.iter().filter_map(|put| ledger.clusters.get(listed_cluster(&put.key)?));
@@ -203,8 +203,8 @@ impl Demand {
         demand
     }
 
-    /// Adds a put of a new record. A receipt does not count as new data, so it is admitted if the change that it
-    /// records is.
+    /// Adds a put of a new record. A receipt does not count as new data, so the budget allows it whenever it allows the
+    /// change that the receipt is for.
     fn add_creation(&mut self, put: &KeyedPut<'_>, is_receipt: bool) {
         let amounts = put.amounts();
         self.draws[put.reserve() as usize] += amounts.live;
@@ -236,8 +236,8 @@ impl Demand {
         self.draws[reserve as usize] += bytes;
     }
 
-    /// Moves the draws to the reserve for deletions, so that the writes that come with a deletion, such as the status
-    /// of an owner or a quota, do not compete with other updates.
+    /// Moves all bytes in `draws` to the reserve for deletions. So the writes that come with a deletion, such as the
+    /// status of an owner or a quota, do not compete with other updates.
     fn charge_to_deletions(&mut self) {
         let others = Reserve::ALL.into_iter().filter(|reserve| *reserve != Reserve::Reports);
         let bytes: i64 = others.map(|reserve| std::mem::take(&mut self.draws[reserve as usize])).sum();

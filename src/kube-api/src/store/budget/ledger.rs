@@ -35,7 +35,7 @@ pub(super) struct Amounts {
 }
 
 impl Amounts {
-    /// Returns the amounts of one object, whose value and sealed fields have `value_bytes`.
+    /// Returns the amounts of one object, whose value and encrypted fields have `value_bytes`.
     pub(super) fn of_object(key: &Key, value_bytes: usize) -> Self {
         let parts = key.parts();
         let is_pod = (parts.group, parts.resource) == (PODS.group, PODS.resource);
@@ -105,7 +105,8 @@ struct History(BTreeMap<Revision, i64>);
 
 impl History {
     fn add(&mut self, mut bytes: i64, replaced_at: Revision) {
-        // Applied events come in the order of revisions, but the counting after a start does not.
+        // The changes that the replica applies come in the order of revisions, but the records that it counts after a
+        // start do not.
         if let Some((_, later)) = self.0.range_mut(replaced_at..).next() {
             if *later + bytes <= HISTORY_CHUNK_BYTES {
                 *later += bytes;
@@ -153,7 +154,8 @@ pub(super) struct TenantAccount {
     pub(super) backups: BackupUsage,
 }
 
-/// The usage of volume backups. They are in an object store, so their size comes from a record.
+/// The usage of volume backups. They are in an object store, so they are not counted here: a stored record states their
+/// size.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BackupUsage {
     pub(super) bytes: i64,

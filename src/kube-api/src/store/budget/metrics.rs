@@ -45,7 +45,8 @@ impl Ledger {
 }
 
 impl Budgets {
-    /// Registers the current values. While the state is being counted, most metrics are missing.
+    /// Registers the current values. While the replica still counts its stored records, as after a start, most metrics
+    /// are missing.
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
         let enforced = ConstGauge::new(i64::from(self.ledger.lock().is_enforced));
         registry.register("quiltd_tenant_budgets_enforced", "Whether the budgets of tenants are enforced", enforced);

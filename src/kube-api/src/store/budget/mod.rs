@@ -58,7 +58,8 @@ impl Drop for InFlight {
 }
 
 impl Budgets {
-    /// Waits a moment for the counting of stored records that follows a start or a snapshot.
+    /// After a start, or after installing a Raft snapshot, the replica counts all stored records. Waits a moment for
+    /// that count to end.
     pub async fn wait_for_count(&self) {
         let mut is_counted = self.is_counted.subscribe();
         let _still_counting = tokio::time::timeout(COUNT_TIMEOUT, is_counted.wait_for(|is| *is)).await.is_err();
@@ -88,8 +89,8 @@ impl Budgets {
     }
 
     /// Returns how many finished Pods a cluster may keep, or `None` if no budget limits them. The finished Pods of a
-    /// tenant may take half of its budget. A cluster gets what the Pods of the other clusters leave of this half, but
-    /// at least an equal part.
+    /// tenant may take half of its budget. A cluster gets what the tenant's other clusters leave of this half, but at
+    /// least an equal part.
     pub fn finished_pods_share(&self, cluster: &str) -> Option<usize> {
         let ledger = self.ledger.lock();
         // During the count, the tenant's budget may not have been read yet.

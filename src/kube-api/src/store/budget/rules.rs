@@ -76,8 +76,8 @@ impl Reserve {
 /// The state of a tenant's writes beyond its budget, which only the leader keeps.
 #[derive(Debug, Default)]
 pub(super) struct Overdraft {
-    /// The bytes of the tenant's objects when it was found above a budget that was lowered or switched on, or their
-    /// minimum since.
+    /// The bytes of the tenant's objects when the tenant was first found above its budget, after that was lowered or
+    /// switched on. If the objects have shrunk since, this is their smallest size.
     baseline: Option<i64>,
     /// The time at which each reserve will be full again.
     full_at: [Option<Instant>; Reserve::ALL.len()],

@@ -1,3 +1,6 @@
+//!
+//! A *budget* limits what a tenant stores, and the *ledger* keeps the running count. A *reserve* is a token bucket of
+//! bytes that lets one class of writes go on beyond the budget.
 //! Tests the counting of usage and the refusals at a tenant's budget, on a model of the store with a simulated clock.
 
 use std::collections::BTreeMap;
@@ -235,7 +238,8 @@ fn counts_stop_at_their_limit_with_writes_in_flight() {
     model.commit(&[pod(8)]).expect("not enforced");
 }
 
-/// Each way to write for ever is refused close to the budget, and stays there however long the tenant goes on.
+/// Every kind of write that is repeated endlessly is refused close to the budget, and the usage stays there however
+/// long the tenant goes on.
 #[test]
 fn no_kind_of_write_grows_without_bound() {
     type Write = fn(usize) -> Op;

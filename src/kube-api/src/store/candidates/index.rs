@@ -215,7 +215,8 @@ impl AttributeIndex {
         objects: usize,
         effort: Effort,
     ) -> Result<Option<BTreeSet<Key>>, ReadError> {
-        // A change is much shorter than a record, and getting a record takes a few times as long as scanning it.
+        // An entry of the history is much shorter than a record, and getting a record by its key takes a few times as
+        // long as reading it in a scan.
         let (changes_max, keys_max) = match effort {
             Effort::Inline => (INLINE_CHANGES_MAX, INLINE_OBJECTS_MAX),
             Effort::BelowScan => (objects.max(INLINE_CHANGES_MAX), (objects / 4).max(INLINE_OBJECTS_MAX)),

@@ -69,7 +69,8 @@ impl AttributeIndexes {
             indexes.len() >= CLUSTER_INDEXES_MAX || bytes(indexes) >= CLUSTER_BYTES_MAX || all_bytes >= BYTES_MAX;
         if is_full && !indexes.contains_key(subject) {
             let idle = indexes.iter().filter(|(_, kept)| kept.last_used.elapsed() >= PROTECTED_FOR);
-            // The largest idle index is evicted, so that replacing small indexes by large ones cannot add up.
+            // The largest idle index is evicted. If small indexes were evicted for large ones, the memory could keep
+            // growing.
             let largest = idle.max_by_key(|(_, kept)| kept.index.bytes())?.0.clone();
             _evicted = indexes.remove(&largest);
             if bytes(indexes) >= CLUSTER_BYTES_MAX {

@@ -61,7 +61,7 @@ fn resource_of(prefix: &KeyPrefix) -> Option<KeyPrefix> {
 }
 
 impl Candidates {
-    /// Begins to read. `view` must not have pending operations.
+    /// Begins to read. `view` must not include uncommitted operations.
     pub(crate) fn new(store: &Arc<Store>, view: View, prefix: KeyPrefix, terms: &[Term]) -> Self {
         let resource = if terms.is_empty() { None } else { resource_of(&prefix) };
         let with_subject = |term: &Term| Some((IndexSubject::new(resource.as_ref()?, term), term.clone()));
@@ -184,8 +184,8 @@ impl Candidates {
         self.run_on_worker(async move { index.refresh(&view).await }).await.map(drop)
     }
 
-    /// Runs long work on an index on a worker thread. The request is not charged, since other requests use the index
-    /// too. Returns `None` if the process is stopping.
+    /// Runs long work on an index on a worker thread. It does not count against the request's limits of memory and CPU
+    /// time, since other requests use the index too. Returns `None` if the process is stopping.
     async fn run_on_worker<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ReadError>> + Send + 'static,

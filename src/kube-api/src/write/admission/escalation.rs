@@ -96,7 +96,8 @@ struct EscalationCheck<'a> {
 
 /// The result of comparing rules with the permissions that a client holds.
 enum Comparison {
-    /// The client holds all permissions. The compares require that the granting bindings and roles are unchanged.
+    /// The client holds all permissions. Has the transaction's preconditions that the granting bindings and roles are
+    /// unchanged.
     Covered(Vec<Compare>),
     /// Descriptions of the permissions that the client lacks.
     Missing(BTreeSet<String>),
@@ -146,7 +147,8 @@ impl EscalationCheck<'_> {
 
         let missing = || Status::not_found(Resource { group: GROUP, plural: resource, kind: "" }, role);
         let key = Key::new(&cluster.id, GROUP, resource, role_namespace, role).map_err(|_| missing())?;
-        // The role is read from the view and not from the index, because it may be part of the same manifest.
+        // The role is read from the view and not from the index of committed roles, because the same transaction may
+        // create it, as part of one manifest.
         let (role, revision) = record(self.view, &key)?.ok_or_else(missing)?;
 
         let mut compares = self.require_permissions(&Rule::list_from_role(&role))?;

@@ -21,7 +21,8 @@ const KIND: [&str; 2] = ["spec", "paramKind"];
 const REFERENCE: [&str; 2] = ["spec", "paramRef"];
 const POLICY: [&str; 2] = ["spec", "policyName"];
 
-/// Checks a policy or a binding if its parameters have changed. Returns the compares that keep the permission valid.
+/// Checks a policy or a binding if its parameters have changed. Returns the transaction's preconditions that the roles
+/// and bindings which give the permission have not changed.
 pub(super) fn check_access(
     write: &ObjectWrite<'_>,
     view: &View,

@@ -1,7 +1,8 @@
 //! [`RequestReviews`]: the answers of admission webhooks and policies about the writes of one request.
 //!
-//! Planning a write is synchronous, but a review may call a webhook. So a plan that needs a missing answer fails, the
-//! answer is fetched and kept here, and the write is planned again.
+//! A write is first *planned*: its transaction is computed from the current state. That is synchronous, but a review
+//! may call a webhook. So a plan that needs a missing answer fails, the answer is fetched and kept here, and the write
+//! is planned again. A *compare* is a precondition of the transaction.
 
 use std::sync::{Arc, Weak};
 

@@ -1,4 +1,4 @@
-//! Converts the objects of controllers for a review, and back.
+//! Converts the objects that controllers write for a review by admission webhooks and policies, and back.
 //!
 //! Controllers work on objects as they are stored: without their kind, and without their encrypted fields. Webhooks and
 //! policies expect both.
@@ -12,12 +12,13 @@ use crate::http::problem::Problem;
 use crate::store::{Store, records};
 use crate::write::object_key;
 
-/// Returns the question with its objects as the API serves them.
+/// Returns the `Question`, which is the request for a review, with its objects as the API serves them.
 pub(super) fn complete_question(store: &Store, cluster: &str, stored: &Question) -> Result<Question, Problem> {
     let kind = &*stored.kind;
     let sensitive = records::sensitive(kind);
 
-    // If this is a later version than the controller's, the controller's transaction fails anyway.
+    // The encrypted fields are taken from the currently stored object. If that is a later version than the controller
+    // has read, the controller's transaction fails anyway.
     let mut decrypted = Value::Null;
     if !sensitive.is_empty() {
         let key = object_key(cluster, kind, &stored.namespace, &stored.name)?;

@@ -1,8 +1,8 @@
 //! [`Turns`]: a lock for each namespace with a ResourceQuota, so that clients of one replica create objects there one
 //! at a time.
 //!
-//! Each creation changes the quota, which makes every concurrent plan fail its compare. Without the lock, those writes
-//! would be planned again and again, and finally give up.
+//! Each creation changes the quota, so every concurrent transaction that has read the quota fails. Without the lock,
+//! those writes would be tried again and again, and finally give up.
 
 use std::collections::HashMap;
 use std::sync::Arc;

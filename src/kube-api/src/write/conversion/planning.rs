@@ -1,7 +1,7 @@
 //! [`WriteConversions`]: the webhook conversions that the plans of one write need.
 //!
-//! A plan cannot wait for a webhook. It only notes each conversion that it lacks; these are fetched before the write is
-//! planned again.
+//! A *plan* is one attempt to compute the transaction of the write. It is synchronous, so it cannot wait for a webhook.
+//! It only notes each conversion that it lacks; these are fetched before the write is planned again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -73,7 +73,7 @@ impl WriteConversions {
             !self.needs_ownership && lacking.values().all(|conversion| conversion.purpose == Purpose::Compare);
         let until = if is_optional { self.until.min(started + OWNERSHIP_TIMEOUT) } else { self.until };
 
-        // One ConversionReview is sent for each definition and target version.
+        // One ConversionReview is sent for each CustomResourceDefinition and target version.
         let mut reviews: BTreeMap<(String, String), Vec<(ConversionId, LackingConversion)>> = BTreeMap::new();
         for (id, conversion) in lacking {
             reviews
@@ -88,8 +88,8 @@ impl WriteConversions {
             let converted = match first.hook.convert(objects, &to, until).await {
                 Ok(converted) => converted.into_iter().map(Some).collect(),
                 Err(problem) if is_optional => {
-                    // Otherwise a broken webhook would prevent writes even to objects that are stored in the right
-                    // version.
+                    // The failure is only logged. Otherwise a broken webhook would prevent writes even to objects that
+                    // are stored in the right version.
                     tracing::info!(%problem, "the owners of fields in another version were not updated");
                     vec![None; wanted.len()]
                 }

@@ -34,7 +34,8 @@ pub(super) fn compare<T: Eq + Hash>(old: &[T], new: &[T]) -> Vec<(Option<usize>,
             (Some(one), Some(other))
                 if old.get(at_old + 1) != new.get(at_new + 1) || old.len() - at_old != new.len() - at_new =>
             {
-                // Advance on the side on which the other side's item comes sooner.
+                // The current items differ. Look up how soon each occurs in the other list, and advance in the list in
+                // which that takes fewer steps.
                 match (in_new.find_distance(one, at_new), in_old.find_distance(other, at_old)) {
                     (None, None) => (true, true),
                     (Some(added), Some(removed)) => (removed <= added, removed > added),

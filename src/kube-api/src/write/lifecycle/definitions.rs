@@ -56,7 +56,8 @@ fn keep_finalizer(old: &Value, new: &mut Value) {
 mod tests {
     use super::*;
 
-    /// A definition that may have objects is marked once, and gets the condition `Terminating` at once.
+    /// A definition that may have objects is marked as terminating only once, and gets the condition `Terminating` in
+    /// the same write.
     #[test]
     fn a_definition_with_objects_is_marked() {
         let mut definition = json!({"metadata": {"name": "a.b"}, "status": {"conditions": [{"type": "Established"}]}});

@@ -84,7 +84,7 @@ pub(crate) struct AllocationContext<'a> {
     pub now_ms: u64,
 }
 
-/// The compares and operations that an allocation or a step of admission adds to the transaction that writes the
+/// The preconditions and operations that an allocation or a step of admission adds to the transaction that writes the
 /// object.
 #[derive(Default)]
 pub(crate) struct Claims {

@@ -1,7 +1,8 @@
 //! Makes the creation of a ResourceQuota also rewrite its Namespace, without changing it.
 //!
-//! Every transaction that creates an object requires an unchanged Namespace. So an object that was planned before the
-//! quota existed cannot be committed after the quota's usage has been counted.
+//! Every transaction that creates an object requires that the Namespace has not been written since it was read. So a
+//! creation that was checked before the quota existed fails and is checked again. It cannot be committed, uncharged,
+//! after the quota's usage has been counted.
 
 use quilt_objects::codec::record::put_back;
 use quilt_proto::Op;

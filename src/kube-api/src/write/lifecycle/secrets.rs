@@ -1,7 +1,7 @@
 //! Secrets that hold credentials: service account tokens and bootstrap tokens.
 //!
 //! A Secret of type `kubernetes.io/service-account-token` gets a token for the service account that it names, in the
-//! write that creates it. The account owns the Secret, so the Secret is deleted after it.
+//! write that creates it. The account owns the Secret, so deleting the account deletes the Secret.
 //!
 //! If a short-lived credential writes either kind of token, the token inherits its *bound*: it expires and is revoked
 //! together with that credential.
@@ -108,7 +108,8 @@ pub(super) fn allocate(
     Ok(Claims { compares, ops })
 }
 
-/// Makes the service account an owner, so that garbage collection deletes the Secret after it.
+/// Makes the service account an owner of the Secret, so that garbage collection deletes the Secret when the account is
+/// gone.
 fn set_account_as_owner(secret: &mut Value, account: &StoredObject) {
     field::set(secret, &["metadata", "annotations", SERVICE_ACCOUNT_UID], account.uid());
     let owners = field::items(secret, &["metadata", "ownerReferences"]);

@@ -1,5 +1,5 @@
-//! Tests that an undo follows what controllers and operators did because of a command, and reports what it could not
-//! bring back.
+//! Tests the *undo* of a *command*, such as one run of kubectl. The undo also takes back what controllers and
+//! Kubernetes operators did because of the command, and reports what it could not bring back.
 
 use http::Method;
 use quilt_api_types::volume_backups::REQUEST;

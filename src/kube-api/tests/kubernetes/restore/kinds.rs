@@ -167,7 +167,7 @@ async fn a_claim_gets_back_only_a_volume_that_has_kept_its_data() {
         assert_eq!(claim["spec"]["volumeName"] == "v", is_kept, "{policy}: {claim}");
         assert_eq!(claim["status"]["phase"] == "Bound", is_kept, "{policy}: {claim}");
 
-        // A clone must not delete the storage of its original.
+        // A cluster that is restored from the export of another cluster must not delete the storage of that original.
         let clone = plane.post("/clusters/c1/quilt/restore", &json!({"objects": export["items"]})).await.expect(200);
         let clone = report(clone);
         let is_noted = lines(&clone).concat().contains("a node that this cluster does not have");

@@ -1,5 +1,5 @@
-//! Tests restores that take several transactions. Each transaction is proposed by a new `Finisher`, which, like a new
-//! leader, knows only the stored state.
+//! Tests restores that take several transactions. On the leader, a `Finisher` proposes these transactions. Here each is
+//! proposed by a new `Finisher`, which, like a new leader, knows only the stored state.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -106,7 +106,8 @@ async fn a_restore_that_is_cut_finishes_or_changes_nothing() {
     }
 }
 
-/// Later writes of users stay. New statuses, taken ports and the deletion that is undone do not get in the way.
+/// What users write during a restore stays. The restore is not hindered by changes of status, by ports that were taken
+/// meanwhile, or by the deletion that it undoes still making progress.
 #[tokio::test]
 async fn others_write_during_a_restore() {
     let plane = Plane::restoring().await;
@@ -171,8 +172,8 @@ async fn a_restore_that_could_not_finish_does_not_begin() {
     assert_eq!(plane.revision(), before);
 }
 
-/// The trap records are not JSON, so a request that reads one fails. An undo that succeeds has not read them, so the
-/// size of the rest of the cluster cannot matter.
+/// The test stores a Pod and an object in another namespace that are not JSON, so a request that reads either fails. An
+/// undo that succeeds has not read them, so the size of the rest of the cluster cannot matter.
 #[tokio::test]
 async fn the_undo_of_one_object_reads_neither_pods_nor_other_namespaces() {
     let plane = Plane::restoring().await;

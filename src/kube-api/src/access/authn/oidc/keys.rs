@@ -19,8 +19,8 @@ use crate::access::authn::external::{Calls, http};
 
 /// Keys are read again after this time, so that tokens of keys that the issuer has withdrawn are refused.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
-/// The most attempts to read the keys in [`WINDOW`]. Any client can cause one, with a token that no known key has
-/// signed.
+/// The most attempts to read the keys in [`WINDOW`]. Any client can cause an attempt, with a token that no known key
+/// has signed.
 const ATTEMPTS_MAX: usize = 3;
 const WINDOW: Duration = Duration::from_secs(30);
 

@@ -25,8 +25,8 @@ const EXPIRY_LEEWAY_SECS: f64 = 10.0;
 /// A token may be from this far in the future, as in upstream.
 const START_LEEWAY_SECS: f64 = 300.0;
 
-/// The prefixes of names that only the control plane and its clusters may give. Each cluster binds roles to groups with
-/// these prefixes.
+/// The prefixes of user and group names that only the control plane and its clusters may assign. Each cluster binds
+/// roles to groups with these prefixes.
 const RESERVED: [&str; 2] = ["system:", OWN_PREFIX];
 
 type Claims = Map<String, Value>;

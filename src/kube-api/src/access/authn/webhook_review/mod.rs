@@ -1,8 +1,8 @@
 //! [`Webhook`]: asks an external service with a `TokenReview` who owns a token, and caches both acceptance and refusal.
 //!
 //! While the service is down, cached logins continue to work, and a circuit breaker refuses other tokens without a long
-//! wait. Any client can send a token, so no response to one token may make the service count as down, unless the
-//! response says that it is.
+//! wait. Any client can send any token, and must not be able to open the breaker that way. So an error response makes
+//! the service count as down only if the response says that the service is unavailable.
 
 mod cache;
 mod kubeconfig;
@@ -32,7 +32,7 @@ const CALLS_MAX: usize = 32;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// After this many failures in a row the service counts as down.
 const FAILURES_MAX: u32 = 3;
-/// While the service is down, one token in this time is sent to it.
+/// While the service is down, only one token is sent to it in each such interval, as a probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The version of `TokenReview` that a webhook understands.

@@ -1,3 +1,6 @@
+//!
+//! The *source* of a restore is the earlier state that it brings back. An *undo* is a restore that takes back one
+//! *command*, such as one run of kubectl. A *note* is a remark in the report of the restore.
 //! Plans the deletions of a restore, and names the objects that would be deleted as a consequence.
 
 use quilt_api_types::restore::{Action, STAYS};
@@ -52,7 +55,8 @@ impl Planner<'_> {
         }
 
         let contents = list_contents(&self.present, self.reader.view, &self.dependents, &self.surplus, key)?;
-        // If the command has only given an object its owner, the undo removes that reference, and the object stays.
+        // If the command has only added an owner reference to an object, the undo removes that reference, and the
+        // object stays.
         let stays = |content: &Key| self.is_undone(content) && !rules::parents(content).any(|parent| parent == *key);
         let names = self.name_readable(contents.iter().filter(|content| !stays(content)))?;
 

@@ -1,8 +1,11 @@
 //! Plans the return of one object in a restore: decides whether it is written, skipped or left as it is, and records
 //! the result.
 //!
-//! An object is *endangered* if the restore creates its owner, its Namespace or its definition again: controllers may
-//! be deleting the object right now, as a consequence of the deletion that is undone.
+//! An object is *endangered* if the restore creates its owner, its Namespace or its CustomResourceDefinition again:
+//! controllers may be deleting the object right now, as a consequence of the deletion that is undone.
+//!
+//! The *source* is the earlier state that the restore brings back. The *digest* is a hash of the plan, by which a
+//! restore checks that it does what its dry run has shown.
 
 use quilt_api_types::restore::Action;
 use quilt_objects::kinds::Kind;
@@ -44,7 +47,8 @@ impl Planner<'_> {
             object = adapt::to_existing_node(&object, live);
         }
 
-        // A controller's ReplicaSets, revisions and Jobs come back only together with that controller.
+        // The ReplicaSets, ControllerRevisions and Jobs that an owner such as a Deployment has created come back only
+        // together with that owner.
         if rules::is_derived(key, &object) && !is_asked_for {
             let is_wanted =
                 is_endangered && self.reader.may(&Attributes::object("create", kind, write.namespace, ""))?;
@@ -78,7 +82,8 @@ impl Planner<'_> {
         }
 
         if action == Action::Skip {
-            // A PersistentVolume that is gone gets no entry of its own, because its claim's note says so.
+            // A PersistentVolume that is gone gets no entry of its own in the report, because the note on its
+            // PersistentVolumeClaim says so.
             if resource_of(key) != VOLUMES || current.is_some() || is_asked_for {
                 if !lacks_data {
                     self.judge_skip(key, missing_owner.as_ref())?;
@@ -127,7 +132,7 @@ impl Planner<'_> {
         let deletion_only_marks = !metadata::finalizers(current).is_empty() || resource_of(key) == PODS;
         self.plan.steps.push(Step::new(key, None, Some(fingerprint(kind, current)), current, true));
         // Requiring only that the object exists is preferred, because its status may change all the time. That is not
-        // enough if a deletion would only mark it.
+        // enough if a deletion would leave the object in place and only set its `deletionTimestamp`.
         if deletion_only_marks {
             self.plan.draft.rely_on(key)
         } else {

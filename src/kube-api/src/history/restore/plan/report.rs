@@ -96,8 +96,8 @@ impl Planner<'_> {
         });
     }
 
-    /// Records that a skipped object does not come back, unless it had finished its work or was going with its owner
-    /// anyway.
+    /// Records that a skipped object does not come back, unless it had finished its work or was being deleted with its
+    /// owner anyway.
     pub(super) fn judge_skip(&mut self, key: &Key, missing_owner: Option<&Key>) -> Result<(), Problem> {
         if self.notes == [Note::HasEnded] {
             return Ok(());

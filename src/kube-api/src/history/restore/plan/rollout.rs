@@ -3,8 +3,9 @@
 //! An ordered StatefulSet replaces no Pod while one is down, even if that Pod is down because of the template that a
 //! restore takes back. So the restore deletes such a Pod.
 //!
-//! The controller writes the StatefulSet whenever it creates a Pod. So a Pod of the bad template either is in the view
-//! of the plan, or its creation and the restore cannot both succeed.
+//! The StatefulSet controller writes the StatefulSet whenever it creates a Pod, and such a write conflicts with the
+//! restore's. So a Pod of the bad template either exists already in the state from which the restore is planned, or its
+//! creation and the restore cannot both succeed.
 
 use quilt_api_types::restore::Action;
 use quilt_proto::{Key, Revision};
@@ -31,7 +32,8 @@ impl Planner<'_> {
     /// Deletes the Pods of a StatefulSet that are not ready and have an outdated template. `old` and `new` are the
     /// StatefulSet before and after the restore.
     ///
-    /// These deletions are not part of the plan's digest, since such a Pod may appear after the dry run.
+    /// These deletions are left out of the digest by which a restore is compared with its dry run, since such a Pod may
+    /// appear after the dry run.
     pub(super) fn replace_stuck_pods(
         &mut self,
         write: &ObjectWrite<'_>,
@@ -89,8 +91,9 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Returns the StatefulSet as the undone command has left it, if that command has started a rollout. A Pod of that
-    /// rollout stays stuck even if the template has been put back since.
+    /// For an undo of a command, such as one run of kubectl: returns the StatefulSet as that command has left it, if
+    /// the command has started a rollout. A Pod of that rollout stays stuck even if the template has been put back
+    /// since.
     fn read_undone_rollout(&self, key: &Key) -> Result<Option<Value>, Problem> {
         let own = self.task.undo.as_ref().and_then(|undo| undo.found.writes.get(key));
         let Some((first, last)) = own.and_then(|own| own.first().zip(own.last())) else { return Ok(None) };

@@ -57,7 +57,7 @@ impl EventType {
 /// Everything that the bytes of an event depend on, besides the event and its type.
 #[derive(Clone)]
 pub(super) struct EncodingStyle {
-    /// The kind, in one API version and under one version of its definition. It is compared by address.
+    /// The kind, in one API version and under one version of its CRD. It is compared by address.
     pub(super) kind: Arc<Kind>,
     pub(super) form: Form,
     pub(super) include: IncludeObject,
@@ -105,8 +105,8 @@ impl Delivery {
         }
 
         let bytes = quilt_shares::allowance::exempt(|| encode(&self.change.event, self.event_type))?;
-        // A large encoding is not cached: a stalled watcher keeps the encodings of others alive, and its queue counts
-        // only the size of the records.
+        // A large encoding is not cached. A stalled watcher keeps the change alive, with the encodings that other
+        // watchers have cached in it, while the limit of its queue counts only the size of the stored objects.
         if bytes.len() <= KEPT_MULTIPLE_MAX * weigh(&self.change.event) {
             encoded.push((style.clone(), self.event_type, bytes.clone()));
         }

@@ -143,7 +143,7 @@ impl Subscription {
     pub(super) async fn advance(&self) {
         let (done, advanced) = oneshot::channel();
         drop(self.commands.send(FeedCommand::Advance(Arc::clone(&self.mailbox), done)));
-        // A feed that has ended has advanced all its mailboxes.
+        // A feed whose task has ended has already advanced all its mailboxes, so an error needs no handling.
         let _ended = advanced.await;
     }
 
@@ -162,7 +162,7 @@ impl Drop for Subscription {
 /// The task of a feed. It runs until there is no watcher, or until the events end; each watcher then learns the reason
 /// from its own cursor.
 ///
-/// `passed` is the revision of the last event that a new member can no longer get.
+/// `passed` is the revision of the last event that a newly subscribed watcher can no longer get.
 async fn run(
     mut events: EventStream,
     mut passed: Revision,
@@ -173,7 +173,8 @@ async fn run(
 
     loop {
         tokio::select! {
-            // A watcher that has just caught up must join before the next events pass.
+            // Commands come first, so that a watcher that has just caught up is subscribed before the next events are
+            // delivered.
             biased;
             command = commands.recv() => match command {
                 None => return,

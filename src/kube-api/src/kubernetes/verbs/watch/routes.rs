@@ -206,8 +206,8 @@ impl Routes {
                         }
                     }
                 }
-                // Matching has failed, or the tenant has no room for the event. Each watcher then reads the event
-                // itself, and so meets the error only after the earlier events.
+                // Matching has failed, or the tenant has no memory left to keep the event. Each watcher then reads the
+                // event itself, and so meets the error only after the earlier events.
                 (Err(_), _) | (_, None) => {
                     for mailbox in mailboxes {
                         mailbox.close_before(event);

@@ -25,8 +25,8 @@ pub(super) enum NewChanges {
 
 pub(super) struct ChangeSource {
     pub(super) interest: Arc<Interest>,
-    /// The watcher's own cursor. It is unused during a subscription, but is kept, so that the replica's watch hub
-    /// remembers for it that the cluster was deleted.
+    /// The watcher's own cursor. It is unused during a subscription, but is kept: if the cluster is deleted meanwhile,
+    /// the replica records that for its open cursors, and this one then reports it.
     cursor: EventStream,
     pub(super) feed: Arc<Feed>,
     subscription: Option<Subscription>,

@@ -1,5 +1,6 @@
-//! Tests of watchers that share a feed. Each must get exactly the events that a plain filter over the whole history
-//! gives, and must cost work only for the events that it may select.
+//! Tests of watchers that share a *feed*, the task that reads the events under a key prefix once and passes them to its
+//! subscribers. Each watcher must get exactly the events that a plain filter over the whole history gives, and must
+//! cost work only for the events that it may select.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -62,7 +63,7 @@ fn pod(namespace: &str, name: &str, labels: &Value, node: Option<&str>) -> Value
     json!({"metadata": {"name": name, "namespace": namespace, "labels": labels}, "spec": spec})
 }
 
-/// A replica whose ring of recent events holds only a few, and a model of all that was written to it.
+/// A replica whose ring buffer of recent events holds only a few, and a model of all that was written to it.
 struct World {
     replica: Replica,
     feeds: Feeds,
@@ -267,7 +268,8 @@ async fn subscribe(clients: &mut [Client]) {
     }
 }
 
-/// An event is compared once with each selector that has one of its terms, however many watchers there are.
+/// An event is compared once with each selector that asks for one of its label or field values, however many watchers
+/// there are.
 #[tokio::test]
 async fn an_event_is_compared_only_with_selectors_that_can_match() {
     let mut world = World::start().await;
@@ -286,7 +288,8 @@ async fn an_event_is_compared_only_with_selectors_that_can_match() {
     }
 }
 
-/// A watcher that gets nothing does not fall behind: not when the ring wraps, and not when history is compacted.
+/// A watcher that gets nothing does not fall behind: not when the ring buffer of recent events wraps, and not when
+/// history is compacted.
 #[tokio::test]
 async fn a_quiet_watcher_outlives_ring_and_history() {
     let mut world = World::start().await;
