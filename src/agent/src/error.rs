@@ -55,7 +55,7 @@ pub enum AgentError {
     #[error("node name \"{name}\" is already in use in this cluster{}", if *.answer_was_lost { ", possibly by an earlier attempt of this agent whose response was lost" } else { "" })]
     NameTaken {
         name: String,
-        /// Whether an earlier attempt of this agent may have taken the name.
+        /// Whether an earlier attempt of this agent to register, whose response was lost, may have taken the name.
         answer_was_lost: bool,
     },
     #[error("the control plane refused the registration ({status}): {message}")]

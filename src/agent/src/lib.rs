@@ -42,7 +42,7 @@
 //! # Failures
 //!
 //! - *The agent restarts*: it resumes as the same node. Containers keep running, and the agent finds them, also while
-//!   the control plane is down. The exit codes of processes that have exited since are in files of their [`keeper`].
+//!   the control plane is down. A parent process of each container, its [`keeper`], stores the exit code meanwhile.
 //! - *The control plane says that the node is removed*: the agent removes its pods and their network, and exits with
 //!   [`AgentError::NodeRemoved`]. If it is started again with a valid join token, it joins as a new node.
 //! - *The host is a copy of another*: the agent is refused, stops its pods, and does not start again until it is reset.
@@ -248,7 +248,8 @@ impl NodeSetup<'_> {
     }
 
     async fn stop_pods(&self, session: &Session, tasks: &mut JoinSet<()>) -> Result<(), AgentError> {
-        // A service manager restarts the agent again and again, and the network must not be set up each time.
+        // No pod is left to stop. A service manager restarts the agent of a removed node again and again, and
+        // `open_pods` must not set up the network each time.
         if !self.data.join("pods").exists() {
             return Ok(());
         }
@@ -326,7 +327,8 @@ async fn serve(
 
     info!(node = %session.node_name(), id = %session.node_id(), cluster = %options.cluster, "joined the cluster");
     if former.is_some_and(|former| former.node_id != session.node_id()) {
-        // The new node has another subnet.
+        // The host has joined as a new node, which has another subnet. So the former node's containers and network are
+        // removed.
         remove_former_node(options, data).await?;
     }
 
@@ -369,7 +371,8 @@ async fn serve(
 
     sync.restore()?;
     if has_containers {
-        // The plugins are served only now, when the restored records of all pods say which devices are taken.
+        // The plugins are served only now that all pods are restored from disk, because their stored state says which
+        // devices are taken.
         tasks.spawn(serve_plugins(Arc::clone(&pods)));
         tasks.spawn(remote::unmount_orphans(Arc::clone(&pods)));
     }
@@ -386,7 +389,8 @@ async fn serve(
     let mut grace = None;
     let result = tokio::select! {
         () = heartbeat::run(session.clone(), &node, &host, &pods, health, &mut trust, options) => {
-            // The heartbeats end for a restart of the agent. The cases of a removed node and of a copy follow below.
+            // The task of the heartbeats has ended because the agent has to restart. It also ends if the node was
+            // removed or this host is a copy of another; those cases are handled below.
             on_shutdown = OnShutdown::LeavePods;
             Ok(())
         }
@@ -402,7 +406,7 @@ async fn serve(
     }
 
     let result = match result {
-        // The removal of the node ends the heartbeats as well, maybe first.
+        // The removal of the node also ends the task of the heartbeats, which may be the first task to end.
         Ok(()) if session.is_removed() => Err(AgentError::NodeRemoved { name: session.node_name().to_owned() }),
         Ok(()) if session.is_copy() => Err(heartbeat::host::record_refusal(data, &session)),
         other => other,

@@ -1,5 +1,5 @@
-//! The keeper of a container as a separate program, for the tests of this crate. In production it is a hidden command
-//! of `quiltd`.
+//! The *keeper* is the parent process of a container, which stores the container's exit code. This file builds it as a
+//! separate program, for the tests of this crate. In production it is a hidden command of `quiltd`.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;

@@ -127,7 +127,7 @@ struct RecentWarnings {
 impl RecentWarnings {
     /// Whether an Event is to be reported, because it does not repeat a recent warning. Remembers it if so.
     fn is_new(&mut self, event: &Event, now: Instant) -> bool {
-        // Normal Events are never repetitions: every start of a container is another one.
+        // A Normal Event never counts as a repetition: each start of a container, for example, is a new occurrence.
         if event.r#type == "Normal" {
             return true;
         }

@@ -48,8 +48,8 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Opens the gateway of an agent. It listens on the port of the previous run, which the containers that still run
-    /// know.
+    /// Opens the gateway of an agent. It listens on the same port as before the agent restarted, because the containers
+    /// that still run know that port.
     pub(crate) async fn open(data: &DataDirectory, replicas: Replicas) -> Result<(Self, SocketAddr), AgentError> {
         let file = data.join("gateway.port");
         let stored = durable::read_optional(&file).map_err(AgentError::file(&file))?.unwrap_or_default();
@@ -103,8 +103,9 @@ async fn serve(mut client: TcpStream, replicas: Replicas, name: String) {
     let all = replicas.by_preference(&[]);
     let opened = match replicas.open_ready(all.clone(), FRESH, |replica| open(replica, &hello)).await {
         Ok(opened) => Some(opened),
-        // No replica is ready, so those that have responded are tried, and then the given ones. A learned address that
-        // has not responded is left out: it may belong to another server in this network.
+        // No replica is ready, so those that have responded are tried, and then the configured addresses. An address
+        // that was learned from a replica and has not responded is left out: it may belong to another server in this
+        // network.
         Err(none) => {
             let given = all.iter().filter(|one| one.is_given && !none.responded.iter().any(|it| it.url == one.url));
             let attempts = none.responded.iter().chain(given).map(|one| open(Arc::clone(one), &hello)).collect();
@@ -128,7 +129,7 @@ async fn serve(mut client: TcpStream, replicas: Replicas, name: String) {
 }
 
 /// Reads the first TLS record of a client, its `ClientHello`. Clients without TLS are refused: the first message is
-/// sent to several replicas, and theirs may be a write.
+/// sent to several replicas, and without TLS that message may be a request that writes.
 async fn read_hello(client: &mut TcpStream, name: &str) -> io::Result<Vec<u8>> {
     let mut header = [0_u8; 5];
     client.read_exact(&mut header).await?;

@@ -14,7 +14,8 @@ use crate::host::facts::{cpu_time, memory_line};
 use crate::runtime::{RunId, Usage};
 use crate::supervisor::Pods;
 
-/// The usual time between measurements. It is shorter than three heartbeats, so that every third one has values.
+/// The usual time between measurements. It is shorter than three heartbeat intervals, so that every third heartbeat has
+/// values.
 const INTERVAL: Duration = Duration::from_secs(25);
 /// The shortest time between measurements. The kernel counts CPU time in hundredths of a second, so a shorter interval
 /// says little.
@@ -115,7 +116,7 @@ impl Reading {
 }
 
 fn running_containers(pods: &Pods) -> Vec<MeasuredContainer> {
-    // Pods that have no effect on the host use nothing.
+    // A runtime without a `pod_host` only simulates its pods, so they use nothing.
     if pods.runtime.pod_host().is_none() {
         return Vec::new();
     }

@@ -11,7 +11,7 @@
 //! kubelet.{crt,key}  the certificate of the kubelet endpoint
 //! gateway.port       the port at which containers reach the API
 //! replicas.json      the replicas that the agent has learned
-//! restart            the last request to restart
+//! restart            the control plane's last request that the agent restart
 //! finished/          the last reports of pods that have finished and were deleted
 //! pods/<uid>/        a pod: its state, its volumes and its logs
 //! ```
@@ -181,7 +181,7 @@ impl DataDirectory {
 /// The CAs that have replaced the CA file that the operator has given.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Successor {
-    /// SHA-256 of the replaced file. If the operator gives another file, that file takes precedence.
+    /// SHA-256 of the replaced file. If the operator gives another file, that file takes precedence over these CAs.
     pub(crate) given: String,
     pub(crate) pem: String,
 }

@@ -23,8 +23,8 @@ pub(crate) fn unmount_at(path: &Path) -> io::Result<()> {
     unmount_selected(parent, |point, parent| point.starts_with(parent.join(name)))
 }
 
-/// Unmounts the mount points that `is_selected` accepts. It gets a mount point, and `directory` with its links
-/// resolved.
+/// Unmounts the mount points that `is_selected` accepts. `is_selected` gets a mount point, and `directory` with its
+/// links resolved.
 fn unmount_selected(directory: &Path, is_selected: impl Fn(&Path, &Path) -> bool) -> io::Result<()> {
     let directory = match directory.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

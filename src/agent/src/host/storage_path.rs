@@ -1,5 +1,6 @@
-//! Chooses the *root*: the directory in which a node keeps the data of claims. A root outside the data directory is
-//! recorded, so that a changed or forgotten flag does not hide the data from its Pods.
+//! Chooses the *root*: the directory in which a node keeps the data of PersistentVolumeClaims. A root outside the
+//! agent's data directory is recorded, so that a changed or forgotten `--storage-path` does not hide the data from its
+//! Pods.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -67,7 +68,7 @@ pub(crate) fn choose_root(data: &DataDirectory, given: Option<&Path>) -> Result<
 
     let record = given.map(|_| root.clone());
     if read_root(data)? != record {
-        // The existence of the root shows later starts that its disk is mounted.
+        // The root is created now. At later starts of the agent, its existence shows that its disk is mounted.
         quilt_durable::private_directory(&root).map_err(AgentError::file(&root))?;
         data.write(RECORD, &record)?;
     }

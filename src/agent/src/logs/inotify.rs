@@ -26,7 +26,7 @@ static INSTANCE: LazyLock<Option<OwnedFd>> =
     LazyLock::new(|| start().inspect_err(|error| warn!(%error, "cannot use inotify: polling logs instead")).ok());
 
 /// Returns a future that completes at the first of these events after the call. It may also complete earlier. A later
-/// call for the same file replaces the events.
+/// call for the same file replaces the set of events that is watched.
 pub(crate) fn next(file: &Path, events: WatchFlags) -> impl Future<Output = ()> + use<> {
     let watched = INSTANCE.as_ref().and_then(|instance| {
         let mut waiting = waiting();

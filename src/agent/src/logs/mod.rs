@@ -79,7 +79,7 @@ impl ContainerLog {
         self.directory.join(format!("{run}.log"))
     }
 
-    /// Returns the file in which the keeper of a process stores the exit code of a run.
+    /// Returns the file with the exit code of a run. The *keeper*, the parent process of a container, writes it.
     pub(crate) fn exit_file(&self, run: u32) -> PathBuf {
         self.directory.join(format!("{run}.exit"))
     }

@@ -18,8 +18,8 @@ use quilt_durable as durable;
 use crate::pod::Pod;
 
 pub(crate) const ROOT: &str = "/var/log";
-/// The name of the link in the directory of a pod. It is a plain directory if a process or an earlier release has
-/// written the logs.
+/// The name of the link in the directory of a pod. It is a plain directory if the `process` runtime or an earlier
+/// release has written the logs.
 pub(super) const LINK: &str = "containers";
 const NAME_BYTES_MAX: usize = 255;
 
@@ -57,8 +57,8 @@ fn locate(directory: &Path) -> Option<(PathBuf, PathBuf)> {
     Some((logs, links))
 }
 
-/// Links the log of a run, whose container has the ID `id`. The links of the runs before the previous one are removed,
-/// like their logs.
+/// Links the log of a *run*, which is one start of a container. `id` is the ID of that container. The links of the runs
+/// before the previous one are removed, like their logs.
 pub(crate) fn link(pod: &Pod, directory: &Path, container: &str, id: &str, run: u32) -> io::Result<()> {
     let Some((logs, links)) = locate(directory) else { return Ok(()) };
     let file = |run: u32| logs.join(container).join(format!("{run}.log"));

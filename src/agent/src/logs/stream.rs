@@ -1,4 +1,7 @@
 //! Reads the log of a container, optionally from its tail or from a time on, and follows it while it is being written.
+//!
+//! Each *run* of a container, from a start to its exit, has its own log: a current file and at most one rotated file. A
+//! *follower* is a client that keeps reading while the log grows.
 
 use std::borrow::Cow;
 use std::fs::File;

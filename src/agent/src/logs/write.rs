@@ -26,7 +26,8 @@ impl Stream {
     }
 }
 
-/// The log of one run of a container. When it is dropped, incomplete lines are written and followers see the end.
+/// The log of one run of a container. When it is dropped, incomplete lines are written, and clients that follow the log
+/// see its end.
 #[derive(Debug)]
 pub(crate) struct LogWriter {
     log: Arc<ContainerLog>,

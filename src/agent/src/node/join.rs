@@ -127,7 +127,8 @@ pub(crate) async fn join(
             identity.check_name(options.name.as_deref())?;
         }
 
-        // The registration uses the stored name: only then does its success prove that the old node is gone.
+        // A new registration uses the stored name. Node names are unique, so its success then proves that the old node
+        // is gone.
         let node = NodeInfo { name: identity.name, ..node.clone() };
         if standing == Standing::Refused
             && let Some(new) = try_to_rejoin(options, data, control, &node).await
@@ -139,7 +140,8 @@ pub(crate) async fn join(
     }
 
     if let Some(identity) = data.retired_identity().filter(|retired| retired.cluster == options.cluster) {
-        // The token of a retired identity is valid again after its cluster was undeleted.
+        // An identity is retired when its node is removed, as by the deletion of its cluster. If that deletion was
+        // undone, the identity's token is valid again.
         let session = Session::new(control.clone(), &identity);
         if session.allocation().await.is_ok() {
             info!(node = %identity.name, "the node is in its cluster again: resuming as that node");

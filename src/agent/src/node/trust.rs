@@ -110,7 +110,8 @@ impl Trust {
         let certificates = certificates(&pem)?;
         let next = http_client(&certificates, self.control.replicas.given()).map_err(|error| error.to_string())?;
         if self.control.authority(&next).await.is_none() {
-            // The servers may just have become unavailable.
+            // The new CAs have verified no server. That may only mean that the servers have just become unavailable, so
+            // the old CAs are tried too.
             self.control.authority(&trusted).await.ok_or("no server responds any more")?;
             info!(
                 "the servers have certificates of another CA than that of the control plane: trusting the same as before"

@@ -26,7 +26,8 @@ pub(crate) fn admit(pod: &Pod, others: &[&Pod], node: &Value, is_device: impl Fn
     }
 
     let allocatable = Amounts::read(node, &["status", "allocatable"]);
-    // A scheduler may know resources that no node has.
+    // A scheduler may manage extended resources that no node lists. For a Pod that a scheduler has placed, these are
+    // not checked.
     let is_checked =
         |name: &str| !is_scheduled || !names::is_extended_resource(name) || allocatable.has(name) && !is_device(name);
     let requests = list_requests(pod).filtered(|name, _| is_checked(name));
@@ -186,7 +187,7 @@ mod tests {
         }
     }
 
-    /// A node that is too full already lets a Pod shrink.
+    /// A Pod may shrink even on a node that is overcommitted already.
     #[test]
     fn a_resize_waits_for_what_it_adds() {
         let [before, other] = ["1", "1500m"].map(|amount| pod(&asking("cpu", amount), true));

@@ -1,4 +1,4 @@
-//! [`Finished`]: keeps the last reports of pods that ran to their end on this node and were then deleted.
+//! [`Finished`]: keeps the last status reports of pods that ran to their end on this node and were then deleted.
 //!
 //! A control plane that is restored from a backup believes that these pods still run. Without the reports, the agent
 //! would start them again.

@@ -127,8 +127,9 @@ fn build(assignment: &Assignment, seen: &Observation, node: IpAddr, reported: &R
         status::add_pending_resize(&mut report, &assignment.pod, refusal, reported, &now);
     }
 
-    // One exited container makes the placement count as ended, and such a report is held back until all containers have
-    // stopped. The Pod would then stay ready for its whole grace period. So it is reported as running.
+    // One exited container is enough to make the report say that the pod has ended. For a terminating pod, `run` delays
+    // such a report until all containers have stopped, so the Pod would stay ready for its whole grace period.
+    // Therefore the pod is reported as running.
     let still_runs = report.pod_status["phase"] == "Running" && seen.records().any(ContainerRecord::is_running);
     if assignment.terminating && report.has_ended() && still_runs {
         report.state = PlacementState::Running;

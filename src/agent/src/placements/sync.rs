@@ -228,7 +228,7 @@ impl Sync {
         self.desired = Some(desired);
     }
 
-    /// Lists the Pods other than `pod` that have a share of the node, with the resources that they were given.
+    /// Lists the Pods other than `pod` whose requests count against the node, with the resources that they were given.
     fn list_others(&self, pod: &Pod) -> Vec<Arc<Pod>> {
         let is_active = |handle: &&PodHandle| {
             let seen = handle.observed.borrow();
@@ -263,8 +263,8 @@ impl Sync {
         assignment.pending_resize.is_none()
     }
 
-    /// Decides whether the node runs a Pod. A Pod that ran here before the node lost its record is not checked against
-    /// the other Pods again.
+    /// Decides whether the node runs a Pod. A Pod that has started here before, and whose state on disk the node has
+    /// lost since, is not checked against the other Pods again.
     fn admit(&self, pod: &Pod) -> Result<(), Refusal> {
         self.supervisor.runtime.admit(pod)?;
 
@@ -295,7 +295,7 @@ impl Sync {
         }
 
         if pod.ended_phase().is_some() {
-            // The pod has run on this node, which has lost its record since.
+            // The pod has run on this node, which has since lost the pod's state on disk.
             debug!(pod = %pod.name, "pod has ended before: not starting it again");
             return;
         }
@@ -357,7 +357,8 @@ impl Sync {
         let _span = assignment.pod.create_span().entered();
         info!(pod = %assignment.pod.name, "pod stopped");
 
-        // The placement stays in the list until the last report has arrived. Do not report it as unknown until then.
+        // The control plane lists the placement until it has received the last report. This entry keeps the agent from
+        // reporting meanwhile that it does not know the pod.
         self.reported_ended.insert(assignment.placement_id, managed.reporter);
         self.supervisor.delete(uid);
     }
@@ -400,7 +401,8 @@ impl Sync {
             let seen = handle.observed.borrow().clone();
 
             if self.session.is_removed() {
-                // The cluster may be undeleted, and a pod that is never restarted must not run again then.
+                // The deletion of the cluster may be undone later. A pod whose policy allows no restart must not run
+                // again then.
                 let has_run = seen.records().any(|record| record.container_id.is_some());
                 if has_run && !assignment.pod.may_restart() && self.finished.find(&uid).is_none() {
                     self.finished

@@ -13,7 +13,8 @@ use crate::pod::assignment::{Assignment, Tokens};
 use crate::supervisor::observation::{Observation, Progress};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How often tokens are requested if the control plane has issued none, or does not know the placement.
+/// How often tokens are requested if the control plane has issued none, or does not know that the Pod is bound to this
+/// node.
 const NO_TOKENS_INTERVAL: Duration = Duration::from_secs(60);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 

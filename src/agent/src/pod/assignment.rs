@@ -37,8 +37,8 @@ impl Assignment {
     ) -> Result<Self, PodError> {
         let resolved = references::resolve(&object, BYTES_MAX, &mut find);
 
-        // The RuntimeClass is looked up even if the references are too large to resolve: a running sandbox keeps its
-        // handler.
+        // The RuntimeClass is looked up even if the references are too large to resolve, because the handler of a
+        // running sandbox must not change.
         let class_name = quilt_values::field::text_or_empty(&object, &["spec", "runtimeClassName"]);
         if let Some(Source::Object(class)) = find(Referred::RuntimeClass, class_name) {
             // The handler is written into the object, so that a Pod that is restored from disk has it too.
@@ -82,7 +82,8 @@ impl Assignment {
         self.references.as_ref().map(|references| references.token_key.as_str())
     }
 
-    /// Takes over what the control plane has sent about the placement, and keeps the tokens. Returns whether it differs.
+    /// Takes over what the control plane has `sent` about the Pod, and keeps the tokens. Returns whether anything has
+    /// changed.
     pub(crate) fn update(&mut self, sent: &Self) -> bool {
         if Arc::ptr_eq(&self.pod, &sent.pod) {
             return false;

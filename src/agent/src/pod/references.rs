@@ -79,7 +79,8 @@ pub(crate) struct Directory {
     pub(crate) node: String,
     /// The name of the directory's PersistentVolume.
     pub(crate) volume: String,
-    /// The random name under which the control plane has recorded the directory's creation. `None` before that.
+    /// The random name that identifies the attempt which has created the directory, as the control plane has recorded
+    /// it. `None` until the control plane has recorded the creation.
     pub(crate) mark: Option<String>,
 }
 

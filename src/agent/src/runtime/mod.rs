@@ -7,6 +7,8 @@
 //!              dial, stop, remove
 //! ```
 //!
+//! A restarted agent *adopts* the containers that still run: it finds them and manages them again.
+//!
 //! Dropping any of these objects leaves the containers running. Every runtime passes the tests in `tests/agent/suite/`.
 //!
 //! | module | job |
@@ -506,7 +508,7 @@ pub(crate) struct ProcessRecord {
     pub(crate) keeper: Option<KeeperRecord>,
 }
 
-/// Identifies the keeper: the parent process that waits for a container and stores its exit code.
+/// Identifies the *keeper*: the parent process that waits for a container and stores its exit code.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeeperRecord {
     pub(crate) pid: i32,

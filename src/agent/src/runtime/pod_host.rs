@@ -1,6 +1,6 @@
 //! [`PodHost`]: what a pod leaves outside its containers: its directory, its volumes and its Events.
 //!
-//! Every runtime that runs programs has one. The simulated runtime has none, so its pods never touch the disk.
+//! Every runtime that runs programs has a `PodHost`. The simulated runtime has none, so its pods never touch the disk.
 
 use std::fs::ReadDir;
 use std::io;
@@ -40,7 +40,8 @@ impl PodHost {
     pub(crate) fn delete_directory(&self, uid: &str) -> io::Result<()> {
         let directory = self.directory.join(uid);
 
-        // This is needed with every layout: the agent may have run the pod with another runtime before.
+        // This removes the second mounts of the volumes below `/var/lib/kubelet`. It is needed even if the current
+        // runtime creates none: the agent may have run the pod with another runtime before.
         let hidden = volumes::shown::hide_all(&directory);
         let unlinked = logs::shared::remove(&directory);
         let deleted = volumes::delete(&directory);

@@ -15,8 +15,9 @@ pub(crate) struct Profile {
     pub(crate) warm_up: Duration,
     /// How long the command of a probe or hook may take to start, in addition to its own timeout.
     pub(crate) exec_start: Duration,
-    /// How long a start may go on after a stop request before it is dropped. `None` if a start must never be dropped,
-    /// because nothing would stop a container that starts afterwards.
+    /// How long the start of a container may go on after a request to stop the pod, before the future of the start is
+    /// dropped. `None` if that future must never be dropped, because nothing would stop a container that starts
+    /// afterwards.
     pub(crate) late_start: Option<Duration>,
     /// How long a restarted agent waits for the control plane before it starts containers from the Secrets and
     /// ConfigMaps that it has stored. It waits because the pod may have been deleted meanwhile. `None` if the agent
@@ -43,7 +44,8 @@ pub(crate) struct Texts {
 /// The values for real containers, which follow those of a kubelet.
 pub(crate) const CONTAINERS: Profile = Profile {
     retry: Duration::from_millis(500),
-    // A kubelet learns of a start about this late, and programs from images rely on the time to open their ports.
+    // A kubelet notices the start of a container about this late. Programs in images rely on that delay to open their
+    // ports before the first probe.
     warm_up: Duration::from_secs(1),
     exec_start: Duration::from_secs(10),
     late_start: Some(Duration::from_secs(2)),

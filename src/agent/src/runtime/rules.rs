@@ -18,7 +18,8 @@ use crate::runtime::Sandbox;
 /// The time between the removal of a deleted pod from this node's Services and its SIGTERM. It lets other nodes remove
 /// the pod from their Services too.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
-/// How long the removal from this node's Services may take. It waits for a new leader if the last one has failed.
+/// How long the removal from this node's Services may take. If the Raft leader has failed, the removal waits for the
+/// election of a new one.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) trait ContainerRules: Debug + Send + Sync {
@@ -80,7 +81,7 @@ impl ContainerRules for KubeletRules {
         if name.is_empty() { None } else { Some(name) }
     }
 
-    /// The proxies of service meshes rely on this order.
+    /// Later containers wait for a postStart hook, as with a kubelet. The proxies of service meshes rely on that.
     fn holds_back_later_containers(&self, container: &Container) -> bool {
         container.lifecycle.post_start.is_some()
     }

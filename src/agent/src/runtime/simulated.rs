@@ -25,7 +25,8 @@ use crate::runtime::{
     Sandbox, Signal, StartError, Usage, VolumePaths,
 };
 
-// Only the control plane may write annotations that begin with `quilt.sh/`.
+// These annotations have a prefix of their own, because only the control plane may write those that begin with
+// `quilt.sh/`.
 const RUN_SECONDS: &str = "simulated.quilt.sh/run-seconds";
 const EXIT_CODE: &str = "simulated.quilt.sh/exit-code";
 

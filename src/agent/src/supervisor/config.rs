@@ -90,8 +90,9 @@ pub(super) async fn mount_remote(state: &PodState, container: &Container) -> Res
     mounted.map_err(|message| report_failed_mount(state, message))
 }
 
-/// Reads the references and tokens that the previous run of the agent has stored for the pod. Returns `None` until the
-/// control plane has had its time to send current ones.
+/// Reads the references and tokens that the previous run of the agent has stored for the pod. Returns `None` during the
+/// first moments after the agent's start (`control_plane_timeout`), in which the control plane may still send current
+/// ones.
 fn read_stored(state: &PodState) -> Option<(References, Tokens)> {
     let timeout = state.profile().control_plane_timeout?;
     if state.pods.started.elapsed() < timeout {

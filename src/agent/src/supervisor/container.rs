@@ -1,4 +1,7 @@
 //! [`ContainerSupervisor`]: starts a container, runs its probes, restarts it according to its policy, and stops it.
+//!
+//! A *run* of a container lasts from one start to its exit. A *stop request* tells the supervisor to stop the container
+//! within a grace period. A restarted agent *adopts* the containers that still run: it supervises them again.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
@@ -24,8 +27,8 @@ use crate::supervisor::{RunningContainer, changed, listening, resize, terminatio
 
 /// The minimum between SIGTERM and SIGKILL, even if the grace period is over. A kubelet has the same.
 const TERM_TO_KILL_MIN: Duration = Duration::from_secs(2);
-/// The delay before a container is replaced for a new image. A kubelet notices a new image about this late, and clients
-/// rely on reading the status of their own change first.
+/// The delay before a container is replaced for a new image. A kubelet notices a new image about this late. Clients
+/// that change the image rely on that: they expect to read the Pod once more before its container is replaced.
 const REPLACEMENT_DELAY: Duration = Duration::from_secs(1);
 
 /// Why the supervision of a container has ended.
@@ -111,7 +114,8 @@ impl ContainerSupervisor {
                 }
             };
 
-            // A container that was interrupted is already recorded as waiting, and restarts whatever its policy says.
+            // A container that the agent has stopped in order to run it again is already recorded as waiting, and
+            // restarts whatever its policy says.
             let has_ended = matches!(self.state.container(self.slot).state, ContainerState::Terminated(_));
             if has_ended && !self.is_restarted_after(exit_code) {
                 return Outcome::Exited { exit_code };
@@ -127,8 +131,8 @@ impl ContainerSupervisor {
         self.state.pod().after_exit(&self.container.name, exit_code) == AfterExit::Restart
     }
 
-    /// Marks the pod as restarting if a restart rule of the container demands that. Must be called before the end of a
-    /// run is recorded, because that record could otherwise end the pod.
+    /// Marks the pod as restarting if a restart rule of the container demands that. Must be called before the container
+    /// is recorded as terminated, because the pod could otherwise count as ended.
     pub(super) fn apply_restart_rules(&self, exit_code: i32) {
         if self.state.pod().after_exit(&self.container.name, exit_code) == AfterExit::RestartAllContainers {
             self.state.change(|seen| seen.is_restarting = true);
@@ -247,7 +251,7 @@ impl ContainerSupervisor {
         let cause = tokio::select! {
             biased;
             () = stop::requested(&self.stop) => EndCause::Stopped,
-            // The exit of a container also fails its probes.
+            // The exit is checked before the probes, because it also makes them fail.
             exit = running.run.wait() => {
                 self.state.set_running(name, Weak::new());
                 return RunEnd { exit, cause: EndCause::Exited };
@@ -318,7 +322,7 @@ impl ContainerSupervisor {
                     result = &mut hook => {
                         if let Err(reason) = result {
                             warn!(container = %self.container.name, %reason, "preStop hook failed");
-                            // The reason may have secrets in it.
+                            // The Event leaves out why the hook has failed, because that text may have secrets in it.
                             self.report(EventType::Warning, "FailedPreStopHook", "PreStopHook failed");
                         }
                         break;

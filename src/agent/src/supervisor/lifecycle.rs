@@ -1,5 +1,8 @@
 //! Supervises a pod: runs its init containers one after the other, keeps sidecars running, and then runs the main
 //! containers.
+//!
+//! A *stop request* tells the supervisor to stop the pod within a grace period. A restarted agent *adopts* the
+//! containers that still run: it supervises them again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -87,7 +90,7 @@ async fn run_containers(state: &Arc<PodState>, stop: &watch::Receiver<Option<Sto
         tokio::select! {
             biased;
             () = stop::requested(stop) => return,
-            // After an eviction or the deadline, the next round ends at once.
+            // After an eviction or the deadline, the next call of `run_in_sandbox` returns at once and ends the loop.
             _ = wait_for_eviction(state) => {}
             () = wait_for_deadline(state) => {}
             () = sleep(delay) => {}
@@ -174,7 +177,8 @@ fn start_over(state: &PodState) {
 
     state.change(|seen| {
         seen.sandbox = None;
-        // After a reboot a plugin may have other devices.
+        // The sandbox may have been lost in a reboot, after which a device plugin may have other devices. So the
+        // devices are allocated again.
         seen.init.iter_mut().chain(&mut seen.containers).for_each(|record| record.devices.clear());
         if restarts {
             for record in &mut seen.init {
@@ -452,7 +456,8 @@ async fn refresh_volumes(state: &Arc<PodState>) {
     let mut complete = None;
     loop {
         let now = assignment.borrow_and_update().clone();
-        // Tokens expire, so the files are renewed even during a download, from the last references that were complete.
+        // Tokens expire, so the files are renewed even while a ConfigMap or Secret is being downloaded. They are then
+        // built from the last references that were complete.
         complete = now.complete_references().or(complete);
         if complete.is_none() && now.references.is_some() {
             let stored = state.change_files(|state: &PodState| stored::read(state.directory())).await;

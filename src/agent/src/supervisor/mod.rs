@@ -9,8 +9,8 @@
 //!       └─► record   the state, in memory and on disk ──► status
 //! ```
 //!
-//! Containers outlive the agent. A restarted agent reads the record of each pod and *adopts* the containers that still
-//! run.
+//! Containers outlive the agent. The *record* of a pod is the file with its state. A restarted agent reads the record
+//! of each pod and *adopts* the containers that still run.
 
 mod backoff;
 mod config;
@@ -213,8 +213,8 @@ impl Pods {
         }
 
         for container in record.seen.init.iter_mut().chain(&mut record.seen.containers).filter(|it| it.is_running()) {
-            // Records of earlier releases lack the sizing. Those releases never resized a container, so it equals the
-            // spec.
+            // Records of earlier releases lack `sizing`, the requests and limits that the container's cgroup has. Those
+            // releases never resized a container, so the values equal the spec.
             container.sizing.get_or_insert_with(|| pod.sizing_of(&container.name));
         }
 

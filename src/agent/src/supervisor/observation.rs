@@ -1,4 +1,6 @@
 //! [`Observation`]: the state of a pod and its containers, as the agent stores it.
+//!
+//! A *run* of a container lasts from one start to its exit.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -183,7 +185,7 @@ pub(crate) struct Observation {
     pub(crate) address: Option<IpAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) eviction: Option<Eviction>,
-    /// Whether the pod was deleted or moved, so that the next run of the agent goes on stopping it.
+    /// Whether the pod was deleted or moved to another node. If so, a restarted agent goes on stopping it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_removed: bool,
     /// Whether a restart rule stops all containers, to start them again.

@@ -15,7 +15,8 @@ pub(crate) struct RunningContainer {
     pub(super) slot: Slot,
     pub(super) container: Container,
     pub(super) run: Box<dyn ContainerRun>,
-    /// The configuration of this run. For an adopted process it is resolved again when it is first needed.
+    /// The configuration of this run. For a process that was started before the agent restarted, it is resolved again
+    /// when it is first needed.
     pub(super) config: OnceLock<ContainerConfig>,
 }
 

@@ -24,15 +24,16 @@ pub(super) enum SandboxState {
     Replaced,
 }
 
-/// Prepares the sandbox, and records its ID and address. Returns whether a container may start in it. If not, a stop
-/// request follows.
+/// Prepares the sandbox, and records its ID and address. Returns whether a container may start in it. If not, the pod's
+/// containers are about to be told to stop.
 pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
     let _only_one = state.preparing.lock().await;
     if *state.sandbox_state.borrow() == SandboxState::Replaced {
         return Ok(false);
     }
 
-    // Wait for a clean-up that began before this pod existed: it would remove the new sandbox.
+    // Wait for a clean-up of the sandboxes of unknown pods that began before this pod existed: it would remove the new
+    // sandbox.
     drop(state.pods.cleaning.read().await);
     let address = match state.sandbox.prepare().await {
         Ok(address) => address,
@@ -66,7 +67,7 @@ pub(super) async fn lost(state: &PodState) {
     let mut known = state.sandbox_state.subscribe();
     let _never_closed = known.wait_for(|known| *known != SandboxState::Unknown).await.is_ok();
 
-    // After an adoption, no start prepares the sandbox, so that is done here.
+    // If a restarted agent has found the containers running, it starts none, so nothing else prepares the sandbox.
     let mut retry = Retry::from(state.profile().retry);
     while *known.borrow() == SandboxState::Adopted && Box::pin(prepare(state)).await.is_err() {
         tokio::time::sleep(retry.next_delay()).await;
@@ -80,7 +81,7 @@ pub(super) async fn lost(state: &PodState) {
 }
 
 /// Unmounts and deletes the volumes of a pod whose containers have ended for good, and the stored copy of its Secrets.
-/// Its logs stay. Volumes without mounts are left alone: they go with the directory of the pod.
+/// Its logs stay. Volumes without mounts are left alone: they are deleted with the directory of the pod.
 pub(super) async fn release_volumes(state: &Arc<PodState>) {
     let Some(mounter) = state.mounter() else { return };
 
@@ -92,6 +93,6 @@ pub(super) async fn release_volumes(state: &Arc<PodState>) {
         warn!(pod = %state.pod().name, %error, "cannot delete the volumes of a pod");
     }
 
-    // The drivers unmount their volumes last, because each `subPath` was a mount of its own on top of them.
+    // The CSI drivers unmount their volumes last, because each `subPath` was a mount of its own on top of them.
     Box::pin(remote::unmount_all(state)).await;
 }

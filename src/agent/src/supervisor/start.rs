@@ -16,7 +16,8 @@ use crate::supervisor::container::ContainerSupervisor;
 use crate::supervisor::observation::{ContainerState, Termination};
 use crate::supervisor::{RunningContainer, changed, devices, sandbox, stop};
 
-/// The runtime has its own back-off for pulls. Asking often finds an image that was imported meanwhile.
+/// The interval of retries after a failed pull. It can be short because the runtime has its own back-off for pulls, and
+/// frequent retries soon find an image that was imported meanwhile.
 const PULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// If a pull takes longer than this, the volumes are checked again before the start.
 const SOURCES_AGE_MAX: Duration = Duration::from_secs(2);
@@ -82,8 +83,8 @@ impl ContainerSupervisor {
                 () = self.give_up_start() => break,
             };
 
-            // A container that fails lets the later containers start. The exception is a wait for the volumes or the
-            // sandbox, which those need too.
+            // If a container fails to start, the later containers no longer wait for it. The exception is a wait for
+            // the volumes or the sandbox, which the later containers need too.
             let lacks_sources = matches!(failure, StartFailure::NoSources);
             let waits_for_pod = matches!(&failure, StartFailure::Other(error) if error.reason == StartReason::Creating);
             if !lacks_sources && !waits_for_pod {

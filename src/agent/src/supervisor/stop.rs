@@ -46,7 +46,7 @@ pub(crate) enum StopCause {
     AgentShutdown,
     /// The containers start again in a new sandbox.
     SandboxLost,
-    /// The containers start again, as the rule of one of them demands.
+    /// The containers start again, as a restart rule of one of them demands.
     Restart,
 }
 
@@ -64,7 +64,8 @@ mod tests {
 
     use super::{GRACE_MAX, Stop, StopCause};
 
-    /// A second stop request has an effect only if its grace period is shorter. It still begins at the first request.
+    /// A second stop request has an effect only if its grace period is shorter. That period still counts from the first
+    /// request.
     #[test]
     fn a_grace_period_can_only_be_shortened() {
         let secs = Duration::from_secs;

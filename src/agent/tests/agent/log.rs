@@ -10,7 +10,8 @@ async fn lines_name_their_pod_and_their_request() {
     let path = plane.directory.path().join("log");
     let file = std::fs::File::create(&path).expect("a file");
 
-    // With only one subscriber, `tracing` disables a line for all threads if the first one to reach it has none.
+    // While only one subscriber exists, `tracing` disables a log statement for all threads if the first thread to reach
+    // it has no subscriber. A second subscriber prevents that.
     let _second = tracing::Dispatch::new(tracing_subscriber::registry());
     let _default =
         tracing::subscriber::set_default(tracing_subscriber::fmt().with_ansi(false).with_writer(file).finish());

@@ -153,9 +153,9 @@ async fn a_container_has_its_environment_and_volumes() {
     agent.stop().await.expect("stops");
 }
 
-/// A restarted agent adopts running containers with their output. It knows the exit codes of the containers that have
-/// exited meanwhile, unless their keeper (the parent process that records the exit code) was killed too. It restarts
-/// them according to their policy.
+/// A restarted agent *adopts* running containers: it supervises them and reads their output again. It knows the exit
+/// codes of the containers that have exited meanwhile, unless their keeper (the parent process that records the exit
+/// code) was killed too. It restarts them according to their policy.
 #[tokio::test]
 async fn containers_survive_a_restart_of_the_agent() {
     let plane = FakeControlPlane::start(1).await;
@@ -235,7 +235,7 @@ async fn containers_survive_a_restart_of_the_agent() {
     agent.stop().await.expect("stops");
 }
 
-/// The Pod's record, the output pipes and the keeper process are set up as release 0.2.0 left them.
+/// The Pod's state file, the output pipes and the keeper process are set up as release 0.2.0 left them.
 #[tokio::test]
 async fn containers_of_an_earlier_release_are_adopted() {
     let plane = FakeControlPlane::start(1).await;

@@ -31,8 +31,8 @@ use crate::control_plane::replicas::{
 use crate::error::AgentError;
 use crate::host::identity::{DataDirectory, Identity, new_key};
 
-/// How long a request may make no progress. That is longer than the 10 s for which a replica without a leader holds a write,
-/// so that its error response arrives.
+/// How long a request may make no progress. A replica without a leader lets a write wait for 10 s before it responds
+/// with an error. This limit is longer, so that the error arrives.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// The slowest upload rate that is assumed. Buffers hide how much of a request has arrived, so its body gets the time
 /// that it takes at this rate.
@@ -114,7 +114,7 @@ pub(crate) struct ApiResponse<T> {
     pub(crate) etag: Option<String>,
     /// SHA-256 of the current CA file of the control plane, in responses to heartbeats.
     pub(crate) ca_sha256: Option<String>,
-    /// A request to restart, in responses to heartbeats.
+    /// The control plane's request that the agent restart, in responses to heartbeats.
     pub(crate) restart: Option<String>,
     /// The parsed body. It has its default value unless the status is 2xx.
     pub(crate) body: T,
@@ -191,7 +191,8 @@ impl ControlPlane {
 
         let builder = Client::builder().use_preconfigured_tls(config).http1_only().no_proxy();
         let builder = builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(PAUSE_MAX);
-        // By default the kernel would end an upload that waits 30 s for its turn at the replica.
+        // By default the kernel would end an upload whose data the replica leaves unread for 30 s while it serves other
+        // uploads.
         builder.tcp_user_timeout(None).build().map_err(|error| error.to_string())
     }
 
@@ -235,7 +236,9 @@ impl ControlPlane {
             };
 
             let given_up = async {
-                // Every agent has a long poll open all the time. Probing for all of them would load the replicas.
+                // Every agent has a long poll open all the time, and health probes for all these polls would load the
+                // replicas. So during a long poll the replica is probed only once other requests suggest that it has
+                // failed.
                 if request.wait.is_zero() {
                     self.replicas.supervise(&replica).await;
                 } else {

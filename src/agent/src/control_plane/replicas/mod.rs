@@ -234,7 +234,8 @@ impl Replicas {
         let opened = tokio::select! {
             biased;
             opened = race(attempts, ATTEMPT_DELAY) => opened,
-            // Without a majority the others may all hang. A replica that responds can at least explain that.
+            // Without a Raft majority, the other replicas may all hang. So the wait ends soon after one has responded:
+            // that replica can at least tell the client why it is not ready.
             () = async { responded.notified().await; sleep(GRACE).await; } => None,
         };
         opened.ok_or_else(|| outcome.into_inner().unwrap_or_else(PoisonError::into_inner))

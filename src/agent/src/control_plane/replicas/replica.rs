@@ -41,7 +41,7 @@ pub struct Replica {
     round_trip: Mutex<Duration>,
     /// Held by the one connection that probes the replica on behalf of all connections.
     pub(super) prober: tokio::sync::Mutex<()>,
-    /// Notifies the other connections when the probing one gives the replica up.
+    /// Notifies the other connections when the connection that probes has concluded that the replica has failed.
     pub(super) lost: Notify,
 }
 

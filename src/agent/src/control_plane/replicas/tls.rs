@@ -1,6 +1,6 @@
-//! The TLS configuration with which clients verify replicas. A replica's certificate may have only host names, and lack
-//! the IP address that a client has learned. For a learned address, a client therefore also accepts the name that every
-//! replica has, as clients in Pods do.
+//! The TLS configuration with which clients verify replicas. A client may learn the IP address of a replica from
+//! another replica, but the replica's certificate may have only host names. For such a learned address, a client
+//! therefore also accepts the name that is in every replica's certificate, as clients in Pods do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ const COMMON_NAME: &str = "kubernetes.default.svc";
 /// How much of one response may be on its way. All other responses on the connection wait behind it: for half a second at
 /// 2 Mbit/s, and for eight seconds with hyper's default.
 const STREAM_WINDOW_BYTES: u32 = 128 << 10;
-/// Pings detect a frozen replica long before the timeout of a long poll. With the usual heartbeats none is needed.
+/// The interval of HTTP/2 pings, which detect a frozen replica long before the timeout of a long poll. No ping is sent
+/// while the node's heartbeats use the connection at their usual interval.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -17,7 +17,8 @@ use crate::control_plane::client::{ApiRequest, log_if_failed};
 use crate::control_plane::replicas::{FRESH, root_cause};
 use crate::host::progress::LastProgress;
 
-/// How long a transfer may stand still. That is longer than a replica waits for its turn and for the store.
+/// How long a transfer may stand still. That is longer than a replica makes a transfer wait for other transfers and for
+/// the object store.
 const PAUSE_MAX: Duration = Duration::from_secs(900);
 
 impl Session {

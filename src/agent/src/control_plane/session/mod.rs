@@ -77,7 +77,7 @@ impl Session {
         self.inner.removed.load(Ordering::Acquire)
     }
 
-    /// Whether a heartbeat was refused because another host runs the node.
+    /// Whether a heartbeat was refused because another host runs the node, so that this host counts as a copy of it.
     pub(crate) fn is_copy(&self) -> bool {
         self.inner.is_copy.load(Ordering::Acquire)
     }
@@ -91,8 +91,8 @@ impl Session {
         Ok(self.send(ApiRequest::get(self.path("/allocation"))).await?.body)
     }
 
-    /// Sends a heartbeat. `ca_sha256` is the hash of the agent's CA file. `restart` is the outcome of the last request
-    /// to restart.
+    /// Sends a heartbeat. `ca_sha256` is the hash of the agent's CA file. `restart` is the outcome of the control
+    /// plane's last request that the agent restart.
     pub(crate) async fn heartbeat(
         &self,
         body: &Heartbeat,

@@ -115,8 +115,8 @@ impl KubeletServer {
     /// Serves one connection. An anonymous connection also ends when it is idle, or when it is `displaced` by newer
     /// ones.
     async fn connection(self, stream: TcpStream, mut displaced: oneshot::Receiver<()>) {
-        // A call of a webhook through this connection consists of small messages, each of which waits for the one
-        // before.
+        // The control plane may call a webhook through this connection. Such a call consists of small messages, each of
+        // which waits for the one before, so Nagle's algorithm would delay it.
         let _only_slower = stream.set_nodelay(true);
 
         let tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -214,7 +214,7 @@ fn build_acceptor(
 /// Answers a request for metrics. Returns `None` if the path is not one of those.
 async fn scrape(metrics: &NodeMetrics, client: Client, request: &Request<Incoming>) -> Option<Response<Body>> {
     let path = request.uri().path();
-    // The control plane marks a request whose client it has authorized with a prefix.
+    // When the control plane proxies a request and has authorized its client, it puts a prefix before the path.
     let proxied = if client == Client::Authenticated { path.strip_prefix(&metrics.proxy_prefix) } else { None };
     let endpoint = NodeEndpoint::at(proxied.unwrap_or(path))?;
 

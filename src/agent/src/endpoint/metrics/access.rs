@@ -18,8 +18,8 @@ use crate::control_plane::session::Session;
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 const REMEMBERED_MAX: usize = 1_000;
 const TOKEN_BYTES_MAX: usize = 16 << 10;
-/// The limit for parallel reviews. Any client can send a token, so this limit and the pause after a refusal bound the
-/// load on the control plane.
+/// The limit for parallel *reviews*: the requests that ask the control plane about a token. Any client can send a
+/// token, so this limit and the pause after a refusal bound the load on the control plane.
 const REVIEWS_MAX: usize = 4;
 const REFUSAL_PAUSE: Duration = Duration::from_millis(100);
 

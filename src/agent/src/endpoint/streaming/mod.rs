@@ -41,7 +41,8 @@ struct Call {
 impl Call {
     /// Returns when the command has ended, or the client is detached from the container.
     async fn run(self, streams: Streams) -> Outcome {
-        // The permit is returned when the client disconnects, because its command may run for ever.
+        // The permit that counts towards `CONNECTIONS_MAX` is released as soon as the client disconnects, because its
+        // command may run for ever.
         let client_left = streams.client_left();
         let permit = self.permit;
         tokio::spawn(async move {

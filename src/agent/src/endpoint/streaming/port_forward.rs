@@ -195,7 +195,7 @@ async fn dial(pod: &PodState, address: Option<IpAddr>, port: u16) -> Result<TcpS
     })
 }
 
-/// Describes a connection error. The common errors lack the number that the operating system has for them.
+/// Describes a connection error. For the common errors, the text leaves out the operating system's error number.
 fn reason(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),

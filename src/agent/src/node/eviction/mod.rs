@@ -139,7 +139,8 @@ impl Monitor {
     /// Removes images and the data of deleted claims, or evicts one pod, if the node is still short of a resource.
     /// `incomplete` counts the measurements in a row that have lacked the runtime's figures.
     async fn relieve(&self, pods: &Pods, incomplete: &mut u32) {
-        // Without the runtime the wrong pods would be chosen, one after the other, and none would end.
+        // While the runtime is down, its usage figures are missing and it stops no container. So the wrong pods would
+        // be evicted, one after the other, and none of them would end.
         if !is_runtime_up(pods).await {
             return;
         }

@@ -107,8 +107,8 @@ impl Threshold {
         }
     }
 
-    /// Returns the shortage, if there is one. A total of 0 is never short: file systems without a limit on inodes
-    /// report it.
+    /// Returns the shortage, if there is one. A total of 0 never counts as a shortage, because file systems without a
+    /// limit on inodes report that total.
     pub(super) fn shortage(self, available: u64, total: u64) -> Option<Shortage> {
         let minimum = self.minimum_of(total);
         (total > 0 && available < minimum).then_some(Shortage { resource: self.resource, minimum, available })

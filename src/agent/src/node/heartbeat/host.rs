@@ -96,7 +96,8 @@ impl Host {
         let host = Some(HostClaim { is_waiting: Some(true), ..self.claim(false) });
         let heartbeat = Heartbeat { state: NodeState::Ready.to_string(), host, ..Heartbeat::default() };
 
-        // The host keeps asking, so it also gives way to an original that has only just booted.
+        // The heartbeat is repeated during the whole wait, so this host is also refused in favor of an original that
+        // has only just booted.
         let wait_for_refusal = async {
             while !matches!(
                 session.heartbeat(&heartbeat, ca_sha256, None).await,
@@ -119,7 +120,8 @@ impl Host {
 /// Records that this host was refused as a copy, which keeps the agent from starting as this node again. Returns the
 /// error for the operator.
 pub(crate) fn record_refusal(data: &DataDirectory, session: &Session) -> AgentError {
-    // If the marker cannot be written, the refused ID has to stay, so that it is refused again.
+    // If the marker cannot be written, the file with the refused ID has to stay, so that the control plane refuses this
+    // host again.
     if durable::replace(&data.join(REFUSED_FILE), session.node_id().as_bytes()).is_ok() {
         let _is_refused_again = durable::remove_optional(&data.join(FILE));
     }

@@ -1,8 +1,9 @@
 //! Sends heartbeats to the control plane, which marks the node as not ready without them.
 //!
-//! The first heartbeat also describes the node, which may have changed since the last run. So does the first heartbeat
-//! after an interruption, since a restored backup may have an older description. Other heartbeats have only the node's
-//! state, its pressure conditions and its measured usage. A change of the state or the pressure is sent at once.
+//! The first heartbeat also describes the node, which may have changed since the agent last ran. So does the first
+//! heartbeat after a replica has failed to respond: the control plane may have been restored meanwhile from a backup
+//! with an older description. Other heartbeats have only the node's state, its pressure conditions and its measured
+//! usage. A change of the state or the pressure is sent at once.
 
 pub(crate) mod host;
 mod restart;
@@ -44,7 +45,8 @@ struct Description {
     images: Option<Vec<NodeImage>>,
 }
 
-/// Sends heartbeats until the node is removed, the host is refused as a copy, or the agent has to restart.
+/// Sends heartbeats until the node is removed, this host is refused because another host runs the same node, or the
+/// agent has to restart.
 pub(crate) async fn run(
     session: Session,
     node: &NodeInfo,
@@ -134,7 +136,8 @@ pub(crate) async fn run(
                         return;
                     }
                     if Some(&restart.header) != reported.as_ref() {
-                        // The request has failed, and the control plane learns why at once.
+                        // The requested restart has failed. The next heartbeat is sent at once, to tell the control
+                        // plane why.
                         continue;
                     }
                 }

@@ -21,7 +21,8 @@ const BATCH_BYTES: usize = 256 << 10;
 #[derive(Clone)]
 pub(super) struct Batch {
     pub(super) ids: BTreeSet<String>,
-    /// The number of the latest list of revisions at the time of the request.
+    /// The agent numbers the lists of object revisions that the control plane sends. This is the number of the latest
+    /// list at the time of the request.
     pub(super) list: u64,
 }
 
@@ -116,7 +117,8 @@ async fn download_objects(session: Session, ids: BTreeSet<String>, mut backoff: 
     }
 
     let bytes = objects.iter().map(|sent| sent.object.to_string().len()).sum();
-    // A response that ends early has stopped before a large object, which other Pods may share.
+    // A response with fewer objects than requested has stopped before a large object. That object is requested alone,
+    // so that other Pods which need it can share the download.
     let batch_size = if objects.len() < ids.len() { 1 } else { choose_batch_size(objects.len(), bytes) };
     Outcome { objects, bytes, pace: Pace { batch_size, backoff } }
 }

@@ -4,8 +4,9 @@
 //! version of an object once. It *resolves* a Pod by filling in its references, and does that again only when the Pod
 //! or one of those objects has changed.
 //!
-//! ConfigMaps and Secrets may add up to many megabytes, so they are downloaded in the background, and only the containers
-//! that need them wait. The other objects decide whether a Pod is admitted, and are read with each list.
+//! ConfigMaps and Secrets may add up to many megabytes, so they are downloaded in the background, and only the
+//! containers that need them wait. The other objects decide whether the node accepts a Pod, and are read with each
+//! list. A *placement* is a Pod that is bound to this node.
 
 mod downloads;
 
@@ -24,8 +25,8 @@ use crate::pod::assignment::Assignment;
 
 /// The limit for the IDs in the URL of one request.
 const QUERY_BYTES: usize = 4 << 10;
-/// The size that each download counts in addition to its content, so that empty objects and failures use up a Pod's
-/// share too.
+/// The size that each download counts in addition to its content. The Pods that have downloaded the fewest bytes go
+/// first, so with this a Pod also loses priority by empty objects and failures.
 const REQUEST_BYTES: usize = 16 << 10;
 
 /// A placement whose Pod cannot be read.
@@ -120,7 +121,8 @@ impl Objects {
 
         tokio::select! {
             biased;
-            // While a list is pending, Pods may be missing, and returning the others would stop them.
+            // While `is_pending` is set, the cache may lack Pods. The caller would stop every Pod that is missing from
+            // the returned placements.
             (batch, outcome) = self.downloads.wait_for_next(), if !self.is_pending => {
                 self.finish_download(&batch, outcome);
                 Ok(Update::Downloaded(self.resolve()))

@@ -92,7 +92,7 @@ pub(super) async fn call<T>(request: impl Future<Output = Result<Response<T>, St
 /// Whether an error means that the driver has stopped trying. After other errors it may still do what it was asked.
 pub(super) fn is_final(status: &Status) -> bool {
     use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable};
-    // Only errors of the connection have a source.
+    // `Error::source` is set only for an error of the connection, and not for an error that the driver has returned.
     std::error::Error::source(status).is_none()
         && !matches!(status.code(), Aborted | Cancelled | DeadlineExceeded | ResourceExhausted | Unavailable)
 }

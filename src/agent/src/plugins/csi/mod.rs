@@ -35,7 +35,7 @@ use crate::control_plane::session::{Session, SessionError};
 /// The directory of a kubelet. The Helm charts of all drivers mount its subdirectories `pods` and `plugins`, and
 /// propagate their own mounts there to the host.
 pub(crate) const ROOT: &str = "/var/lib/kubelet";
-/// The subdirectory of the agent's data directory that holds the records.
+/// The subdirectory of the agent's data directory that holds the records of the steps that drivers may have done.
 pub(crate) const RECORDS: &str = "csi";
 
 /// The name of a driver, and the driver's handle for a volume.

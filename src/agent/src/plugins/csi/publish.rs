@@ -164,7 +164,8 @@ impl Csi {
     /// description.
     async fn await_attachment(&self, wanted: &Wanted, mut volume: CsiVolume) -> Result<CsiVolume, Failure> {
         if volume.attachment.is_some() {
-            // The Node may still list the volume for a Pod that has ended, while a report without it is on its way.
+            // The Node may still list the volume as in use because of a Pod that has ended, while a report that removes
+            // the volume is on its way. So a new report is always sent.
             self.report().await?;
             volume = self.session.describe_volume(&wanted.placement, &wanted.volume).await?;
         }

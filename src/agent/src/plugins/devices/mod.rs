@@ -2,7 +2,7 @@
 //! of a kubelet.
 //!
 //! A plugin registers at the agent's socket for one resource, such as `example.com/gpu`, and then streams the list of
-//! its devices. The records of the pods say which devices are taken.
+//! its devices. Which devices are taken is not tracked here, but in the stored state of each pod.
 
 mod api;
 mod registration;
@@ -102,7 +102,8 @@ impl DevicePlugins {
         self.plugins().contains_key(resource)
     }
 
-    /// Chooses healthy devices that are not `taken`, the `reusable` ones first, and asks their plugin for them.
+    /// Chooses healthy devices that are not `taken`, and asks their plugin for them. The `reusable` devices, which the
+    /// pod's finished init containers had, are chosen first.
     pub(crate) async fn allocate(
         &self,
         resource: &str,
@@ -133,7 +134,7 @@ impl DevicePlugins {
             free.sort_by_key(|id| !preferred.contains(id));
         }
 
-        // The sort is stable, so the plugin's preference orders the devices within each group.
+        // The sort is stable, so the plugin's preference still orders the reusable devices, and also the others.
         free.sort_by_key(|id| !reusable.contains(id));
         free.truncate(count);
 

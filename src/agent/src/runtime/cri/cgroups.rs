@@ -73,8 +73,8 @@ impl Cgroups {
         }
     }
 
-    /// Sets the limits of a pod whose sandbox runs. If the pod has a memory limit and uses more than the new one, the
-    /// old limit stays: that resize is still waiting.
+    /// Sets the limits of a pod whose sandbox runs. If the pod has a memory limit and uses more than the new limit, the
+    /// old limit stays: the resize that lowers it has to wait until the pod uses less.
     pub(super) async fn limit_pod(&self, uid: &str, mut limits: CgroupLimits) -> io::Result<()> {
         let cgroup = self.parent(uid);
         let now = self.read(&cgroup, &[Counter::Memory, Counter::InactiveFiles, Counter::MemoryLimit]);

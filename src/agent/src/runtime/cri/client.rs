@@ -64,7 +64,7 @@ impl Client {
 
 /// Whether a call has failed because the runtime is down or starting. The call may have had its effect nevertheless.
 pub(crate) fn is_unavailable(status: &Status) -> bool {
-    // Only an error of the connection has a source.
+    // `Error::source` is set only for an error of the connection, and not for an error that the runtime has returned.
     std::error::Error::source(status).is_some()
         || matches!(status.code(), Code::Unavailable | Code::Cancelled)
         || status.message().contains("server is not initialized yet")

@@ -66,8 +66,8 @@ async fn try_start(
                     continue;
                 }
                 ContainerState::ContainerCreated => {}
-                // A cancelled start also ends with this reason, so the container is created again. A real error will
-                // recur.
+                // A start that was cancelled also leaves this reason, so the container is removed and created again. If
+                // the error was real, the new container fails in the same way.
                 _ if found.status.reason == START_ERROR => {}
                 _ => return Ok((other.id, found)),
             }

@@ -1,4 +1,5 @@
-//! [`rotate`]: watches the log file that the container runtime writes. It notifies followers of new lines, and rotates
+//! [`rotate`]: watches the log file that the container runtime writes for one *run* of a container, from its start to
+//! its exit. It notifies the *followers* of new lines, which are the clients that keep reading the log. It also rotates
 //! the file at its size limit.
 
 use std::io;

@@ -237,7 +237,8 @@ impl Runtime for CriRuntime {
 }
 
 impl SandboxStore for CriRuntime {
-    /// The container runtime knows the environment of the container, so nothing is needed from the control plane.
+    /// A container that still runs from before a restart of the agent needs nothing from the control plane, because the
+    /// container runtime knows its environment.
     fn adopted_config(&self) -> ContainerConfig {
         ContainerConfig::default()
     }
@@ -245,7 +246,8 @@ impl SandboxStore for CriRuntime {
     fn release<'a>(&self, sandbox: &'a dyn Sandbox, end: PodEnd) -> BoxFuture<'a, ()> {
         match end {
             PodEnd::Finished => sandbox.stop(),
-            // What the containers of an evicted pod have written must leave the disk.
+            // The sandbox is removed and not only stopped, to free the disk space that the evicted pod's containers
+            // have written.
             PodEnd::Evicted => sandbox.remove(),
         }
     }

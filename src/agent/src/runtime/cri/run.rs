@@ -24,7 +24,8 @@ use crate::runtime::cri::{Node, lock, logs, streams};
 use crate::runtime::statistics::Counter;
 use crate::runtime::{Adoption, Attempt, ContainerRun, Exec, Exit, RunId, Signal};
 
-/// The timeout for a stop that must never kill the container. The supervisor decides when to kill.
+/// The timeout for a stop that must never kill the container. The agent's supervisor of the container decides when to
+/// kill.
 const NEVER_SECS: i64 = 10 * 365 * 24 * 3600;
 
 /// The runtime's status of a container.
@@ -105,7 +106,7 @@ impl CriRun {
         })
     }
 
-    /// Finds a container of the previous run of the agent. Waits while the runtime is unavailable.
+    /// Finds a container that was started before the agent restarted. Waits while the runtime is unavailable.
     pub(super) async fn adopt(node: &Arc<Node>, attempt: &Attempt<'_>, id: &str) -> Adoption {
         let found = loop {
             match Inspection::take(&node.client, id, true).await {

@@ -103,7 +103,8 @@ async fn carry(url: &str, wanted: Wanted, mut streams: Streams, leave: BoxFuture
     let connection = timeout(CONNECT_TIMEOUT, connect(url)).await??;
 
     if wanted.terminal {
-        // At the end of a terminal's input, the runtime would cut off its output.
+        // When the input of a terminal ends, the runtime cuts off the output. So the input is kept open until the
+        // client has left.
         let end = EndAfter(Some(streams.client_left().boxed()));
         streams.stdin = streams.stdin.map(|input| -> Input { Box::new(input.chain(end)) });
     }

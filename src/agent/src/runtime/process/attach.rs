@@ -1,7 +1,8 @@
 //! Attaches clients to running containers: to their output from now on, and to their standard input if they have one.
 //!
-//! The input is a named pipe beside the pipes of the output. With `stdinOnce` only the agent keeps it open for writing,
-//! so that it ends with the first client, or with the agent. Otherwise the container itself keeps it open.
+//! The input is a named pipe beside the pipes of the output. With `stdinOnce` only the agent keeps that pipe open for
+//! writing, so that the input ends when the first client leaves or the agent exits. Otherwise the container itself
+//! keeps the pipe open.
 
 use std::fs::{File, OpenOptions};
 use std::io;

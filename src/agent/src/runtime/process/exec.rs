@@ -19,8 +19,8 @@ use crate::runtime::process::run::ProcessRun;
 use crate::runtime::process::terminal::{Terminal, follow_size};
 use crate::runtime::{ContainerRun, Exec, Exit, Signal};
 
-/// How long an output is read after the command has exited. Only a process that has left the command's group can keep
-/// it open.
+/// How long an output is read after the command has exited. Only a process that has left the command's process group
+/// can keep the output open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much output is discarded after its client has left. Then the pipe is closed, which ends commands such as `yes`.
 const DISCARDED_BYTES_MAX: u64 = 1 << 30;
@@ -60,8 +60,8 @@ pub(super) async fn run(container: &ProcessRun, command: Exec<'_>, streams: Stre
                 child.wait().await
             }
         };
-        // Dropping `group` kills the rest of the process group, and only then is the output complete. It must happen
-        // now, because later the ID may belong to another group.
+        // Dropping `group` kills the rest of the process group, and only then is the output complete. The kill must
+        // happen now, because later the group's ID may belong to another process group.
         drop((group, runs));
         status
     };

@@ -78,8 +78,9 @@ impl<'a> Launch<'a> {
         let mut command = command_of(keeper)?;
         command.args(extras).arg(exit_file);
         if extras.iter().any(|option| option == TTY) {
-            // The keeper starts the container through a second keeper, which creates a session and becomes the program.
-            // The keeper's first word is given twice: as the program, and as its name.
+            // The keeper starts the container through a second keeper, which creates a session and then executes the
+            // program. The first word of the keeper's command line is given twice: as the program to run, and as its
+            // `argv[0]`.
             command.args(keeper.first()).args(keeper).arg(TERMINAL);
         }
         command.arg(&self.program).args(&self.arguments);
@@ -192,7 +193,8 @@ mod tests {
         }
     }
 
-    /// After a copy, the old directory still exists. A link that belongs to the host is never replaced.
+    /// The links are renewed after the data directory was moved or copied, although after a copy their old targets
+    /// still exist. A link that belongs to the host is never replaced.
     #[test]
     fn links_follow_a_moved_or_copied_directory() {
         let directory = tempfile::tempdir().expect("a directory");

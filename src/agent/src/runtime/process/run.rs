@@ -23,7 +23,8 @@ pub(super) struct ProcessRun {
     pub(super) exit: Shared<BoxFuture<'static, Exit>>,
     /// The working directory.
     pub(super) directory: PathBuf,
-    /// The command line of the keeper, which commands with a terminal need.
+    /// The command line of the *keeper*, the helper program that is the parent of a container. Commands with a terminal
+    /// are started through it too.
     pub(super) keeper: Option<Vec<OsString>>,
     pub(super) log: Arc<ContainerLog>,
     /// The output, for attached clients.

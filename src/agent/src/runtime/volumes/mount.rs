@@ -1,6 +1,7 @@
 //! The mounts in the directory of a pod: tmpfs for volumes, and a bind mount for each `subPath`.
 //!
-//! The kernel's mount table is their only record, so an agent that was killed cannot leave an unrecorded mount.
+//! The agent does not record these mounts, but reads the kernel's mount table. So an agent that was killed cannot leave
+//! a mount that the next agent does not know.
 
 use std::ffi::CString;
 use std::io::{self, Read};

@@ -164,8 +164,8 @@ impl Mounter {
         }
     }
 
-    /// Makes the mounts at `indexes` read-only, because the agent writes their files. Creates the mount points of other
-    /// mounts inside them, which the container runtime then cannot do.
+    /// Makes the mounts at `indexes` read-only, because the agent writes their files. Also creates the mount points of
+    /// other mounts inside them, since the container runtime cannot create those in a read-only mount.
     pub(crate) fn protect_files(&self, mounts: &mut [Mount], indexes: &[usize]) -> Result<(), String> {
         for &index in indexes {
             mounts[index].read_only = true;
@@ -178,7 +178,8 @@ impl Mounter {
         Ok(())
     }
 
-    /// Finds a claim that the container uses against its `volumeMode`. Returns the volume's name and the message.
+    /// Finds a claim that the container uses in a way that contradicts its `volumeMode`. Returns the volume's name and
+    /// the message.
     ///
     /// Such a use must be refused: given a directory as a device, the container runtime passes on all device files in
     /// it, and a container may have created those.

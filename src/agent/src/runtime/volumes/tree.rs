@@ -1,4 +1,4 @@
-//! Measures, deletes and changes the group of directories that containers write to.
+//! Measures and deletes the directories that containers write to, and changes the group that owns them.
 //!
 //! A container can replace any file by a link at any time, and nest directories without limit. So names are opened
 //! one at a time, relative to their directory and without following links, and nothing here is recursive.

@@ -1,4 +1,7 @@
 //! Runs the startup, readiness and liveness probes and the lifecycle hooks of a container.
+//!
+//! The *warm-up* is a short time after the start of a container, during which a failed probe does not count. A
+//! *verdict* is the result of a probe once it has reached its success or failure threshold.
 
 mod action;
 mod grpc;
@@ -56,7 +59,7 @@ pub(super) async fn run(
         && let Err(reason) = run_action(hook, running, Duration::MAX).await
     {
         warn!(%reason, "postStart hook failed");
-        // The reason may have secrets in it.
+        // The message leaves out why the hook has failed, because that text may have secrets in it.
         let error = "PostStartHook failed".to_owned();
         state.report_for(container, EventType::Warning, "FailedPostStartHook", &error);
         return Unhealthy { error, event: "FailedPostStartHook".to_owned(), grace: None };

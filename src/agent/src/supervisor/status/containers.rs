@@ -1,4 +1,4 @@
-//! Derives the statuses of a Pod's containers from their records.
+//! Derives the statuses of a Pod's containers from the state that the agent has recorded for each of them.
 
 use quilt_values::{field, phase};
 use serde_json::{Value, json};
@@ -26,7 +26,8 @@ pub(super) fn add_statuses(status: &mut Value, pod: &Pod, seen: &Observation, ph
 
         if matches!(record.state, ContainerState::Waiting { .. }) {
             if seen.eviction.is_some() && phase == "Failed" {
-                // kubectl would show why the container waits, instead of why the Pod has failed.
+                // The container gets no status. Otherwise kubectl would show why it waits, instead of why the Pod has
+                // failed.
                 return None;
             } else if has_ended && record.last.is_some() {
                 status["state"] = std::mem::replace(&mut status["lastState"], json!({}));

@@ -1,8 +1,9 @@
 //! [`Directories`]: the directories that hold the data of claims of the storage class `local-path`, and outlive Pods.
 //!
-//! A directory is created once and deleted once, each time only after the control plane has recorded that. So neither
-//! step depends on what this disk remembers. The *handle* of a volume is the name of its directory. A *mark* is a
-//! random name that identifies one attempt to create it.
+//! A directory is created once and deleted once. Each step happens only after the control plane has stored a *record*
+//! of it, so neither step depends on what this disk remembers. The *handle* of a volume is the name of its directory. A
+//! *mark* is a random name that identifies one attempt to create it. To *fill* a directory is to clone or restore data
+//! into it.
 //!
 //! ```text
 //! HANDLE             the data
@@ -128,7 +129,7 @@ impl Directories {
             Err(error) => error,
         };
 
-        // A conflict means that the volume is gone, so nothing else would delete the copy.
+        // A conflict means that the volume is gone, so nothing else would delete the filled tree.
         if matches!(error, DirectoryError::ControlPlane(SessionError::Refused { status: 409, .. })) {
             delete_tree(waiting).await?;
         }
@@ -136,8 +137,8 @@ impl Directories {
         Err(error)
     }
 
-    /// Creates an empty directory, or puts a waiting one in place. If the volume has a source to be filled from,
-    /// returns that instead.
+    /// Creates an empty directory, or moves the directory that waits in `.new` to its place. If the volume has a source
+    /// to be filled from, returns that source instead.
     async fn create(
         &self,
         directory: &Directory,
@@ -151,8 +152,8 @@ impl Directories {
         let waiting = self.root.join(NEW).join(&directory.name);
         let waiting_mark =
             fs::read_dir(&waiting).ok().and_then(|mut entries| entries.next()?.ok()?.file_name().into_string().ok());
-        // Another Pod of the claim may have been faster. And if a directory is recorded but none waits here, it was
-        // lost.
+        // Nothing is created if another Pod of the claim has been faster. Nor is it if the control plane has recorded a
+        // directory but none waits in `.new`: that directory was lost, and an empty one must not replace it.
         if !is_missing(&path) || waiting_mark.is_none() && directory.mark.is_some() {
             return Ok(None);
         }
@@ -164,7 +165,8 @@ impl Directories {
             fs::set_permissions(&new, Permissions::from_mode(layout.claim_directory_mode()))?;
         }
 
-        // Sync first: after a power cut, the record must not exist without the waiting directory.
+        // Sync before the request: after a power cut, the control plane must not have a record of a waiting directory
+        // that the disk has lost.
         new.ancestors().take(5).try_for_each(durable::sync_dir)?;
         let request = VolumeCreation { mark, is_found: false };
         let recorded = self.session.record_volume(&directory.volume, &request).await?;
@@ -176,8 +178,8 @@ impl Directories {
         }
 
         delete_tree(waiting).await?;
-        // Without this sync, a power cut could bring the waiting directory back, and it could replace data that is lost
-        // later.
+        // Without this sync, a power cut could bring the waiting directory back in `.new`. If the volume's real
+        // directory were lost later, the waiting one would silently take its place.
         durable::sync_dir(&self.root.join(NEW))?;
         Ok(recorded.source)
     }

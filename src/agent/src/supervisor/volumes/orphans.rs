@@ -34,7 +34,8 @@ pub(super) struct Inventory {
 /// The state that was last reported to the control plane.
 #[derive(Debug)]
 struct Reported {
-    /// The epoch of the control plane. It is unknown while the node has no directory, and so sends no request.
+    /// The *epoch* of the control plane: a number that changes when it is restored from a backup. It is unknown while
+    /// the node has no directory, because the node then sends no request.
     epoch: Option<u64>,
     handles: BTreeSet<String>,
     unknown: BTreeSet<String>,
@@ -58,7 +59,8 @@ impl Inventory {
 
         let handles = match list_directories(root) {
             Ok(handles) => handles,
-            // A Pod has a volume here, so the node has lost its disk.
+            // The root is missing. But the epoch is known, so a Pod uses a volume of this node: the node has lost its
+            // disk.
             Err(error) if error.kind() == io::ErrorKind::NotFound && epoch.is_some() => BTreeSet::new(),
             Err(_) => return,
         };
@@ -82,8 +84,8 @@ impl Inventory {
 }
 
 impl Reported {
-    /// Whether `now` needs no new report. A new directory that has a volume needs none, unless it may be one that was
-    /// missing.
+    /// Whether `now` needs no new report. A new directory that belongs to a volume needs no report, unless the control
+    /// plane has said that directories are missing: the new directory may be one of those.
     fn covers(&self, now: &Self) -> bool {
         let has_same_directories =
             if self.has_missing { self.handles == now.handles } else { self.handles.is_subset(&now.handles) };

@@ -25,7 +25,7 @@ use crate::supervisor::{PodState, Pods, changed};
 /// The first interval between measurements, and between repeated calls to a driver. It doubles up to [`INTERVAL_MAX`].
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// How long a pod still waits for its drivers once it is abandoned.
+/// How long a pod still waits for its drivers after `Remote::abandon` was called.
 const LAST_UNMOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of the remote volumes of one pod.
@@ -49,7 +49,7 @@ impl Remote {
         self.mounted().get(volume).map(|(path, _)| path.clone()).ok_or_else(|| "it is not mounted yet".to_owned())
     }
 
-    /// Lets the pod end without waiting for its drivers. [`unmount_orphans`] asks them later.
+    /// Lets the pod end without waiting for its drivers. [`unmount_orphans`] has them unmount its volumes later.
     pub(in crate::supervisor) fn abandon(&self) {
         self.is_abandoned.send_replace(true);
     }
@@ -265,7 +265,7 @@ pub(crate) async fn unmount_orphans(pods: Arc<Pods>) {
     let mut retry = Retry::from(INTERVAL_MIN);
     loop {
         sleep(retry.next_delay()).await;
-        // Wait for a running clean-up, which removes the containers of those pods.
+        // Wait until a running clean-up of the container runtime has removed the containers of those pods.
         drop(pods.cleaning.read().await);
         for uid in pods.csi.list_pods() {
             let is_needed = || pods.all().iter().any(|state| state.pod().uid == uid);

@@ -26,7 +26,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 /// The free share of the disk below which claims get a warning. It is above the 5 % at which Pods are evicted by
 /// default.
 const FREE_PERCENT_MIN: u64 = 15;
-/// Smaller claims are not shown, and do not fill a disk.
+/// The size of a smaller claim is not reported: such a claim does not fill a disk.
 const SHOWN_BYTES_MIN: u64 = 1 << 20;
 
 /// The total, available and used bytes of a volume, and then its total, free and used inodes.
@@ -67,7 +67,7 @@ struct SizeReport {
 }
 
 impl SizeReport {
-    /// Each report is a write of the claim, so only a change by a tenth is worth one.
+    /// Each report makes the control plane write the claim, so a new size is reported only if it differs by a tenth.
     fn is_due(self, last: Option<Self>) -> bool {
         let Some(last) = last else { return self.bytes >= SHOWN_BYTES_MIN };
         self.bytes.abs_diff(last.bytes) >= SHOWN_BYTES_MIN.max(last.bytes / 10)

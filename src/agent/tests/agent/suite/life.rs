@@ -278,8 +278,8 @@ fn have_states(report: &Value, expected: [&str; 4]) -> bool {
         .all(|(status, state)| status["state"][state].is_object() && status["restartCount"] == 0)
 }
 
-/// A restarted agent adopts the main container, and can stop it, although a sidecar that comes before it no longer
-/// starts.
+/// A restarted agent takes over the running main container, and can stop it, although a sidecar that comes before it no
+/// longer starts.
 async fn adoption_does_not_wait_for_a_sidecar(plane: &Plane) {
     let agent = plane.start_agent();
     let broken = plane.directory.path().join("broken");

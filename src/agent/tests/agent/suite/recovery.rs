@@ -49,7 +49,8 @@ async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &
     content(&signals).await;
     plane.report("p", "running", |report| container(report)["ready"] == true).await;
 
-    // The assignment just disappears, as after a forced deletion: nothing in the Pod says that it was deleted.
+    // The Pod just disappears from the node's list, as after a forced deletion: nothing in the Pod says that it was
+    // deleted.
     plane.change(|state| {
         state.assignments.remove("p");
     });

@@ -1,4 +1,4 @@
-//! The data of the fake control plane: the Pods that it has placed, the requests that it has received, and the switches
+//! The data of the fake control plane: the Pods that it has placed, the requests that it has received, and the settings
 //! with which a test changes its behaviour.
 
 use std::collections::BTreeMap;

@@ -48,7 +48,8 @@ impl Cgroups {
 
         let do_events_count = Instant::now() < watch.events_count_until;
         let events = if do_events_count { watch.events.as_ref() } else { None };
-        // The removal of the pod's cgroup also signals the eventfd, so the counter is read after it.
+        // The removal of the pod's cgroup also signals the eventfd. So the counter is read after the eventfd: if the
+        // cgroup is gone, the counter is missing, and the signal is ignored.
         let is_signalled = events.is_some_and(|events| rustix::io::read(events, &mut [0; 8]).is_ok());
         let kills = self.count_oom_kills(&self.parent(&watch.uid));
         kills.zip(watch.kills_before).is_some_and(|(now, before)| is_signalled || now > before)

@@ -46,8 +46,8 @@ impl Paths {
             durable::private_directory(directory).map_err(AgentError::file(directory))?;
         }
 
-        // In a pod with a user namespace, root is another user of the host, who has to reach the container's root file
-        // system.
+        // In a pod with a user namespace, the user root maps to an unprivileged user of the host. That user has to pass
+        // through these directories to reach the container's root file system.
         for directory in self.run.ancestors().take(2) {
             std::fs::set_permissions(directory, Permissions::from_mode(0o711)).map_err(AgentError::file(directory))?;
         }

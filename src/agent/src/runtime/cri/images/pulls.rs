@@ -15,13 +15,13 @@ use crate::runtime::cri::containerd::Registries;
 
 const PARALLEL_MAX: usize = 4;
 /// How long a pull may run without a check of its progress. After this time it goes on only while downloads advance,
-/// because containerd 1.6 would wait for ever for a stalled download. The time is long because unpacking shows no
-/// progress, and neither do other runtimes.
+/// because containerd 1.6 would wait for ever for a stalled download. The time is long because containerd shows no
+/// progress while it unpacks, and other runtimes show none at all.
 const UNCHECKED_TIME: Duration = Duration::from_secs(2 * 60 * 60);
 /// How long all downloads may stand still after [`UNCHECKED_TIME`].
 const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
-/// A pull is cancelled when no Pod has waited for it for this long. A Pod that has merely changed resumes its wait at
-/// once.
+/// A pull is cancelled when no Pod has waited for it for this long. A change of a Pod interrupts its wait too, but the
+/// Pod then waits again at once.
 const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -23,7 +23,8 @@ pub(crate) fn open() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((user, processes))
 }
 
-/// Becomes a program in a new session, whose terminal is the standard input. Returns only if that fails.
+/// Replaces this process by a program (`exec`) in a new session, whose terminal is the standard input. Returns only if
+/// that fails.
 pub(super) fn become_program(
     program: OsString,
     name: &OsString,
@@ -47,7 +48,7 @@ impl InTerminal {
         let (user, processes) = open()?;
         command.stdin(processes.try_clone()?).stdout(processes.try_clone()?).stderr(processes);
         let child = command.spawn()?;
-        // `command` has the processes' side of the terminal open too, and the output would never end.
+        // `command` has the processes' side of the terminal open too. Unless that is closed, the output never ends.
         drop(command);
 
         let mut from = File::from(user.try_clone()?);

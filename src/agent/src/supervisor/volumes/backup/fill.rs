@@ -34,8 +34,8 @@ use crate::supervisor::volumes::directories::delete_tree;
 use crate::supervisor::volumes::survey::Survey;
 
 const SCRATCH: &str = ".fill";
-/// How long the start of a container waits for a fill. Its Pod cannot stop during that time. After a longer fill, the
-/// control plane's record of the directory triggers the next start.
+/// How long the start of a container waits for a fill. Its Pod cannot stop during that time. If the fill takes longer,
+/// the start is tried again once the control plane has recorded that the directory exists.
 const WAIT: Duration = Duration::from_secs(5);
 /// How long after a failed fill Pods get that fill's error, without causing another download.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -236,8 +236,8 @@ impl FillJob {
             return Err(TaskError::CopyFailed(errors.lines().next().unwrap_or_default().to_owned()));
         }
 
-        // A deletion renames the directory before it deletes the first file. So if the name exists, the copy has missed
-        // nothing.
+        // The source may have been deleted during the copy. Its deletion renames its directory before it deletes the
+        // first file. So if the directory still has its name, the copy has missed nothing.
         if !locate_persistent(handle, root).map_err(TaskError::InvalidHandle)?.exists() {
             return Err(TaskError::SourceDeleted);
         }

@@ -32,8 +32,8 @@ const STALL_LIMIT: Duration = Duration::from_secs(30);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The file, below the directory of all volumes, with the uids of the Pods whose command after a backup has yet to run.
 const OWED: &str = ".after-backup";
-/// How long a restarted agent may need to adopt the containers of its Pods, and to download the objects that the Pods
-/// refer to.
+/// How long a restarted agent may need to find the running containers of its Pods again, and to download the objects
+/// that the Pods refer to.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(60);
 const GIVEN_UP: &str = "the backup was given up to end the pause of the application";
 
@@ -128,7 +128,8 @@ pub(super) async fn surround<T>(
     result.and_then(|done| removed.map(|()| done))
 }
 
-/// Returns the shortest pause limit among the Pods that have a command after the backup. Other Pods are not paused.
+/// Returns how long the backup may keep the applications paused: the shortest limit among the Pods that have a command
+/// after the backup. Other Pods are not paused.
 fn find_pause_limit(users: &[Arc<PodState>]) -> Result<Option<Duration>, HookError> {
     let mut limits = Vec::new();
     for pod in users.iter().map(|state| state.pod()).filter(|pod| pod.metadata.annotations.contains_key(AFTER)) {
@@ -150,7 +151,8 @@ async fn wait_for_end_of_pause(limit: Option<Duration>, stalls: &StallWatch) -> 
     }
 }
 
-/// Runs the commands after a backup that the end of the agent has interrupted, since a database may still be locked.
+/// If the agent ended during a backup, runs the commands that were due after that backup, since a database may still be
+/// locked.
 pub(super) async fn resume(pods: &Pods) {
     let file = pods.volumes.root().join(OWED);
     let Ok(uids) = std::fs::read_to_string(&file) else { return };
@@ -177,8 +179,8 @@ fn list_with_commands(pods: &Pods) -> Vec<Arc<PodState>> {
     pods.all().into_iter().filter(has_command).collect()
 }
 
-/// Waits until commands can run in all running containers of the Pods. After a restart of the agent, the containers
-/// must be adopted and their references sent first.
+/// Waits until commands can run in all running containers of the Pods. A restarted agent must first find the containers
+/// again, and receive the objects that their Pods refer to.
 async fn wait_for_adoption(users: &[Arc<PodState>]) {
     let is_pending = |state: &Arc<PodState>| {
         let seen = state.seen().borrow().clone();

@@ -77,7 +77,7 @@ pub(crate) async fn serve_backups(pods: Arc<Pods>, session: Session) {
     Box::pin(clean_up(&pods)).await;
 
     let mut inventory = Inventory::default();
-    // The first answer must not wait: it says which directories the control plane does not know.
+    // The first request is not a long poll, because its answer says which directories the control plane does not know.
     let mut may_wait = false;
     loop {
         let volumes = list_volumes(&pods);

@@ -58,7 +58,7 @@ pub(super) struct Relay {
     pub(super) stalls: Arc<StallWatch>,
     /// The error of the last request that the relay has answered with a failure.
     pub(super) failure: watch::Sender<Option<RelayError>>,
-    /// Whether a file was refused because of the tenant's budget.
+    /// Whether a file was refused because the tenant has used up the space that its backups may take.
     pub(super) has_met_budget: AtomicBool,
     pub(super) downloaded_bytes: AtomicU64,
     pub(super) uploaded_bytes: AtomicU64,

@@ -1,9 +1,9 @@
 //! [`Repository`]: finds damage in the restic repository of a claim, and repairs it before the next backup relies on
 //! lost data.
 //!
-//! restic never stores data again that its index lists, even if the pack file with that data is gone. So each task
-//! first compares the repository's files with those that the last task has left, which costs only a listing. The
-//! findings are kept in the bucket, in the file `check`.
+//! restic never stores data again that its index lists, even if the pack file with that data is gone. So each *task* (a
+//! backup, a verification or a pruning) first compares the repository's files with those that the last task has left,
+//! which costs only a listing. The findings are kept in the bucket, in the file `check`.
 
 use std::collections::BTreeSet;
 
@@ -99,7 +99,8 @@ impl<'a> Repository<'a> {
         }
     }
 
-    /// Makes the index name only data that exists. Corrupt files go to the trash, from which an owner can still fetch them.
+    /// Makes the index name only data that exists. Corrupt files are moved to the bucket's trash, from which an owner
+    /// of the backups can still fetch them.
     pub(super) async fn repair_index(&mut self) -> Result<(), TaskError> {
         self.save().await?;
 

@@ -71,8 +71,8 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_millis(30);
 
-    /// Whether the watch reports a stall once `LIMIT` has passed. The watch is polled only before and after a sleep,
-    /// so it races with no timer, and the result is the same on a slow machine.
+    /// Whether the watch reports a stall once `LIMIT` has passed. The watch is polled only before and after a sleep, so
+    /// it races with no timer, and the result is the same on a slow machine.
     async fn stalls(watch: &StallWatch) -> bool {
         let mut stall = pin!(watch.wait_for_stall(LIMIT));
         if stall.as_mut().now_or_never().is_some() {

@@ -36,7 +36,8 @@ pub(super) async fn run(
     let restic = repository.restic;
     let path = open_for_reading(pods.volumes.root(), &task.handle, &restic.scratch, layout)?;
 
-    // The preparations come before the commands, so that no paused application waits for them.
+    // The repository is prepared before the Pods' commands pause their applications, so that no paused application
+    // waits for that.
     restic.initialize().await?;
     if !repository.check.needs_repair {
         repository.look_for_damage().await?;
@@ -54,7 +55,7 @@ pub(super) async fn run(
     if is_repaired {
         repository.find_damaged_backups().await?;
         repository.check.needs_repair = false;
-        // The last verification has failed, so it vouches for no backup.
+        // The last verification has failed, so no backup may be shown as verified.
         repository.check.verified_at_ms = None;
     }
     repository.save().await?;

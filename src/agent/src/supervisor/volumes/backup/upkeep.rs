@@ -44,7 +44,8 @@ pub(super) async fn run(
 }
 
 async fn verify(repository: &mut Repository<'_>, part: &str) -> Result<String, TaskError> {
-    // A later backup or an undelete may have brought the missing data back.
+    // A later backup, or the undoing of a deletion in the bucket, may have brought back the data that damaged backups
+    // lack.
     if !repository.check.needs_repair {
         repository.find_damaged_backups().await?;
     }
@@ -88,8 +89,8 @@ async fn prune(repository: &mut Repository<'_>, task: &BackupTask, progress: &Pr
     Ok(format!("{remark}deleted {} and kept {kept}", expired.len()))
 }
 
-/// Returns the IDs of the backups to delete, and how many intact backups stay. Damaged backups, and backups that a copy
-/// of the control plane has taken, do not count towards the retention.
+/// Returns the IDs of the backups to delete, and how many intact backups stay. Damaged backups do not count towards the
+/// retention. Nor do backups that were taken by another control plane, which was restored as a copy of this one.
 async fn select_expired(repository: &Repository<'_>, task: &BackupTask) -> Result<(Vec<String>, usize), TaskError> {
     let restic = repository.restic;
     let damaged = &repository.check.damaged;
