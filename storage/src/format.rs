@@ -104,6 +104,11 @@ pub(crate) fn read(dir: &Path) -> Result<Option<IdentityFile>, FormatError> {
     Ok(Some(stored))
 }
 
+/// Reads the feature level in the identity file of a data directory; `None` if there is no such file.
+pub(crate) fn read_level(dir: &Path) -> Result<Option<u32>, FormatError> {
+    Ok(read_with_level(dir)?.map(|(_, level)| level.level))
+}
+
 /// Reads the identity file and its feature level, without checking that the level is supported.
 fn read_with_level(dir: &Path) -> Result<Option<(IdentityFile, FeatureLevel)>, FormatError> {
     let path = dir.join(FILE);

@@ -203,6 +203,15 @@ impl Home {
         Ok(format::read(dir)?.map(|stored| stored.identity))
     }
 
+    /// The feature level of the data in a directory; `None` if it is empty. Works while another process uses the
+    /// directory.
+    ///
+    /// # Errors
+    /// The identity file cannot be read, or has a newer format.
+    pub fn feature_level_of(dir: &Path) -> Result<Option<u32>, HomeError> {
+        Ok(format::read_level(dir)?)
+    }
+
     /// The fingerprint of the root key that the data in a directory needs, if it is known.
     ///
     /// # Errors

@@ -185,7 +185,12 @@ fn run_command(servers: Servers) -> anyhow::Result<()> {
     if let (Command::Server(_) | Command::Agent(_), Some(data_dir)) = (&cli.command, data_dir)
         && std::env::var_os(quilt_host::config::CHECK_ONLY).is_some()
     {
-        return cli.check().and_then(|()| require_data(data_dir));
+        cli.check()?;
+        require_data(data_dir)?;
+        if matches!(cli.command, Command::Server(_)) {
+            quilt_host::restart::program::check_data_level(data_dir)?;
+        }
+        return Ok(());
     }
 
     let opens_data = matches!(cli.command, Command::Server(_) | Command::Operator(_) | Command::Backup(_));

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use quilt_agent::AgentOptions;
+use quilt_storage::Home;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use serde::Deserialize;
 use tokio::process::Command;
@@ -24,6 +25,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much of the output of a failed check is reported.
 const REASON_CHARS_MAX: usize = 600;
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
+/// The lowest feature level at which replicas restart one at a time. This release has the features of that level at
+/// every level, whereas a replica of the previous release would still wait for them.
+const ROLLING_LEVEL_MIN: u32 = 2;
 
 static PATH: OnceLock<PathBuf> = OnceLock::new();
 static IS_REQUESTED: AtomicBool = AtomicBool::new(false);
@@ -89,6 +93,19 @@ async fn check_file(path: &Path, role: Role) -> anyhow::Result<()> {
     let mut check = Command::new(path);
     check.args(arguments()).env(crate::config::CHECK_ONLY, "1");
     run_check(&mut check).await.with_context(|| format!("'{file}' refuses the configuration")).map(drop)
+}
+
+/// Fails if the feature level in a replica's data directory is too low for a rolling restart into this program. The
+/// installed program runs this when the running replica checks it, and not at a normal start.
+pub fn check_data_level(data_dir: &Path) -> anyhow::Result<()> {
+    let Some(in_force) = Home::feature_level_of(data_dir)? else { return Ok(()) };
+
+    ensure!(
+        in_force >= ROLLING_LEVEL_MIN,
+        "the control plane is at feature level {in_force}, and a rolling restart into this release needs level \
+         {ROLLING_LEVEL_MIN}: finalize the earlier upgrade first, with quiltd operator finalize"
+    );
+    Ok(())
 }
 
 /// Runs a command and returns its standard output. If it fails, the error is its standard error in one line.
@@ -165,4 +182,32 @@ fn reap_inherited_children() {
             children.retain(is_running_child);
         }
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rolling_restart_needs_level_2() {
+        let dir = std::env::temp_dir().join(format!("quiltd-level-{}", uuid::Uuid::new_v4()));
+        std::fs::create_dir(&dir).expect("created");
+        check_data_level(&dir).expect("an empty directory has no level");
+
+        let check = |fields: &str| {
+            let identity = format!("{fields}\ncluster = c\nreplica = 1\nepoch = 0\n");
+            std::fs::write(dir.join("identity"), identity).expect("written");
+            check_data_level(&dir)
+        };
+
+        for fields in ["format = 3", "format = 4\nfeature_level = 1"] {
+            let refusal = check(fields).expect_err("the level is below 2").to_string();
+            assert!(refusal.contains("finalize the earlier upgrade first"), "{refusal}");
+        }
+        for fields in ["format = 4\nfeature_level = 2", "format = 4\nfeature_level = 4"] {
+            check(fields).expect("the level is high enough");
+        }
+
+        std::fs::remove_dir_all(&dir).expect("removed");
+    }
 }
