@@ -186,7 +186,7 @@ impl Directory {
     fn active(&self, cluster: &str) -> Option<&Bytes> {
         self.clusters.get(cluster).filter(|record| {
             let tenant = decode::<DirectoryFields>(record).unwrap_or_default().tenant_id;
-            !(Feature::PausedClusters.is_active_at(self.feature_level) && self.disabled_tenants.contains(&tenant))
+            !self.disabled_tenants.contains(&tenant)
         })
     }
 }

@@ -216,8 +216,7 @@ impl Inactive {
                 Some(level) => format!("active from feature level {level}"),
                 None => "not supported by this release".to_owned(),
             };
-            let part = if kind == "Namespace" { " with Pod Security labels" } else { "" };
-            lines.push(format!("stored without effect: {objects} {kind}{part}, {active}"));
+            lines.push(format!("stored without effect: {objects} {kind}, {active}"));
         }
 
         if !complete {

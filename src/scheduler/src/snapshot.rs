@@ -151,21 +151,17 @@ impl Snapshot {
         is_changed
     }
 
-    /// A copy for comparisons, without the fields that depend on the order of the changes or on which features of the
-    /// control plane are active.
+    /// A copy without what depends on the order of the changes.
     #[cfg(test)]
     pub(crate) fn forget_history(&self) -> Self {
-        let mut copy = Self {
+        Self {
             by_change: BTreeMap::new(),
             changes: HashMap::default(),
             last_change: 0,
             removed: 0,
             recent: None,
             ..self.clone()
-        };
-        copy.volumes.shares_all_claims = false;
-        copy.volumes.binds_at_once = false;
-        copy
+        }
     }
 
     /// Records that a node, or what Pods use there, has changed.
@@ -379,10 +375,6 @@ impl Snapshot {
 
     pub(crate) const fn volumes(&self) -> &VolumeIndex {
         &self.volumes
-    }
-
-    pub(crate) const fn volumes_mut(&mut self) -> &mut VolumeIndex {
-        &mut self.volumes
     }
 
     /// Whether `pod` is one of the Pods that `peers` selects.

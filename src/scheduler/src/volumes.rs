@@ -31,10 +31,6 @@ const REGION: &str = "topology.kubernetes.io/region";
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeIndex {
-    /// Whether `Feature::SinglePodClaims` is inactive, so that `ReadWriteOncePod` is not enforced.
-    pub(crate) shares_all_claims: bool,
-    /// Whether `Feature::StorageProtocol` is inactive: Pods do not wait for their volumes.
-    pub(crate) binds_at_once: bool,
     claims: HashMap<Key, Claim>,
     /// Keyed by name, like the other maps with a `String` key.
     volumes: HashMap<String, Volume>,
@@ -71,9 +67,6 @@ pub(crate) struct VolumeDemands<'a> {
     bound: Vec<&'a Volume>,
     /// The zones and regions of the Pod's volumes.
     zones: Vec<&'a Labels>,
-    /// The nodes on which other Pods already use the Pod's unbound claims. Only used with `binds_at_once`, where a
-    /// claim is bound on the node of the first Pod that uses it.
-    nodes: Vec<&'a str>,
     /// The Pod's unbound claims, the smallest first.
     unbound: Vec<UnboundClaim<'a>>,
     /// The Pod's claims with the CSI drivers of their volumes, if any node has limits.
@@ -181,13 +174,9 @@ impl VolumeIndex {
         let mut usable = VolumeDemands { index: Some(self), ..VolumeDemands::default() };
         for (position, key) in pod.claims.iter().enumerate() {
             let is_ephemeral = position < pod.ephemeral_claims;
-            if is_ephemeral && self.binds_at_once {
-                continue;
-            }
-
             let added = match self.find(key, pod, is_ephemeral) {
                 Ok((key, claim)) => {
-                    let is_for_one_pod = !self.shares_all_claims && claim.storage.has_mode("ReadWriteOncePod");
+                    let is_for_one_pod = claim.storage.has_mode("ReadWriteOncePod");
                     usable.is_taken |= is_for_one_pod && self.is_used(key, without);
                     self.add_demands(key, claim, &mut usable)
                 }
@@ -241,24 +230,19 @@ impl VolumeIndex {
         claim: &'a Claim,
         usable: &mut VolumeDemands<'a>,
     ) -> Result<(), VolumeProblem> {
-        if !self.binds_at_once
-            && !self.limits.is_empty()
+        if !self.limits.is_empty()
             && let Some(driver) = self.driver(key)
         {
             usable.limited.push((key, driver));
         }
 
-        if claim.is_bound || (self.binds_at_once && !claim.volume.is_empty()) {
+        if claim.is_bound {
             let volume = self.volumes.get(&claim.volume).ok_or(VolumeProblem::MissingVolume)?;
             if volume.node_terms.is_some() {
                 usable.bound.push(volume);
             }
             if let Some(zones) = self.zones.get(&claim.volume) {
                 usable.zones.push(zones);
-            }
-        } else if self.binds_at_once {
-            if let Some(node) = self.users.get(key).and_then(|nodes| nodes.first()) {
-                usable.nodes.push(node);
             }
         } else {
             let class = self.classes.get(&claim.storage.class);
@@ -358,7 +342,6 @@ impl VolumeDemands<'_> {
         self.nowhere.is_none()
             && self.bound.is_empty()
             && self.zones.is_empty()
-            && self.nodes.is_empty()
             && self.unbound.is_empty()
             && self.limited.is_empty()
             && !self.is_taken
@@ -386,8 +369,7 @@ impl VolumeDemands<'_> {
             return Some("node(s) exceed max volume count".to_owned());
         }
 
-        let is_there = self.bound.iter().all(|volume| volume.is_usable_on(&node.name, &node.labels))
-            && self.nodes.iter().all(|name| *name == node.name);
+        let is_there = self.bound.iter().all(|volume| volume.is_usable_on(&node.name, &node.labels));
         if !is_there {
             return Some("node(s) didn't match PersistentVolume's node affinity".to_owned());
         }

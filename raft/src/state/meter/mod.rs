@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use quilt_proto::{Entry, Event, Key, Record, Revision, Txn, command};
-use quilt_state::{Family, Feature, Horizon, Step, Store, StoreError, row};
+use quilt_state::{Family, Horizon, Step, Store, StoreError, row};
 use tokio::sync::Notify;
 
 use crate::base::error::OverBudget;
@@ -159,10 +159,6 @@ impl Changing<'_> {
 /// Asks the meter whether a transaction may be proposed.
 pub(crate) fn admit(applied: &Arc<Applied>, txn: &Txn) -> Result<Option<Reservation>, OverBudget> {
     let Some(meter) = applied.metering().meter.get() else { return Ok(None) };
-    if !Feature::TenantBudgets.is_active_at(applied.mark().feature_level) {
-        return Ok(None);
-    }
-
     meter.admit(txn, &|key| View::newest(applied).get(key).ok().flatten())
 }
 

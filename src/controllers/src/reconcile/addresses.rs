@@ -24,10 +24,6 @@ const PAGE_RECORDS: u32 = 500;
 /// Reconciles the Service, the IPAddress or the ServiceCIDR at `key`.
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    if !view.settings.upstream_objects {
-        return Ok(plan);
-    }
-
     let parts = key.parts();
     match (parts.group, parts.resource) {
         SERVICE_CIDRS => protect_range(&mut plan, view, key, context)?,
@@ -62,8 +58,7 @@ pub(super) fn create_default_range(
     view: &View<'_>,
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
-    if view.settings.upstream_objects
-        && let Some(Range { first, prefix }) = view.settings.service_range
+    if let Some(Range { first, prefix }) = view.settings.service_range
         && let Some(key) = view.cluster.key(SERVICE_CIDRS.0, SERVICE_CIDRS.1, "", DEFAULT_RANGE)
         && view.source.record(&key)?.is_none()
     {

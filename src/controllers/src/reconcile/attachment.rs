@@ -70,7 +70,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let name = key.parts().name;
     let cached = view.cluster.get(key);
-    if !view.settings.storage_protocol || cached.is_some_and(|node| node.annotation(MANAGED).is_none()) {
+    if cached.is_some_and(|node| node.annotation(MANAGED).is_none()) {
         return Ok(plan);
     }
 

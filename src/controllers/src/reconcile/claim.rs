@@ -52,10 +52,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let before = claim.value.clone();
     let mut binder = ClaimBinder { view, plan: &mut plan, claim: &mut claim, context };
     if is_bound {
-        if view.settings.storage_protocol {
-            binder.follow_volume()?;
-            binder.warn_without_backups()?;
-        }
+        binder.follow_volume()?;
+        binder.warn_without_backups()?;
     } else if binder.claim.fields().volume_name().is_empty() {
         binder.find_volume()?;
     } else {
@@ -65,7 +63,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let is_provisioning =
         plan.creates_objects() || plan.events.iter().any(|event| event.reason == EXTERNAL_PROVISIONING);
     if claim.value == before {
-        restore_finalizer(&mut plan, view, claim.into_stored(), CLAIM_PROTECTION);
+        restore_finalizer(&mut plan, claim.into_stored(), CLAIM_PROTECTION);
     } else {
         plan.update(claim);
     }
@@ -81,8 +79,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 }
 
 /// Adds the protecting finalizer to a claim or a volume again, if a client has removed it.
-pub(super) fn restore_finalizer(plan: &mut Plan, view: &View<'_>, mut object: StoredObject, finalizer: &str) {
-    if view.settings.storage_protocol && !object.is_terminating() && !has_finalizer(&object.value, finalizer) {
+pub(super) fn restore_finalizer(plan: &mut Plan, mut object: StoredObject, finalizer: &str) {
+    if !object.is_terminating() && !has_finalizer(&object.value, finalizer) {
         field::push(&mut object.value, &["metadata", "finalizers"], finalizer);
         plan.update(object);
     }
@@ -179,8 +177,6 @@ impl<'a> ClaimBinder<'a> {
 
     /// Binds a claim that names no volume: to the best existing volume, or else to a new one from its provisioner.
     fn find_volume(&mut self) -> Result<(), LoadError> {
-        let has_protocol = self.view.settings.storage_protocol;
-
         // A claim without a class gets the default class only if no volume without a class suits it.
         if volumes::class_name(&self.claim.value).is_none()
             && let Some(volume) = matching::find_best_volume(self.view, self.claim, |_| true)?
@@ -195,14 +191,10 @@ impl<'a> ClaimBinder<'a> {
         let first_node = self.node_of_first_user();
 
         // The scheduler chooses among the volumes of such a class.
-        let waits = has_protocol && class.waits_for_consumer;
+        let waits = class.waits_for_consumer;
         let is_near = |volume: &Volume| first_node.is_some_and(|node| volume.is_usable_on(node.name(), &node.labels));
         if let Some(volume) = matching::find_best_volume(self.view, self.claim, |volume| !waits || is_near(volume))? {
             self.take(volume);
-            return Ok(());
-        }
-
-        if !(has_protocol || class.is_local()) {
             return Ok(());
         }
 
@@ -217,7 +209,7 @@ impl<'a> ClaimBinder<'a> {
             return Ok(());
         };
 
-        let has_selected_node = has_protocol && !wanted.selected_node.is_empty();
+        let has_selected_node = !wanted.selected_node.is_empty();
         let selected = has_selected_node.then_some(wanted.selected_node.as_str());
         let found = if class.is_local() { source::find(self.view, self.claim)? } else { Ok(None) };
         let source = match found {
@@ -258,7 +250,7 @@ impl<'a> ClaimBinder<'a> {
 
     /// Binds the claim to the volume in its `volumeName`. If that fails, a claim that was bound before is lost.
     fn take_named_volume(&mut self) -> Result<(), LoadError> {
-        let was_bound = self.view.settings.storage_protocol && self.claim.annotation(BIND_COMPLETED).is_some();
+        let was_bound = self.claim.annotation(BIND_COMPLETED).is_some();
         let Some(volume) = self.load::<kind::PersistentVolume>(self.claim.fields().volume_name())? else {
             if was_bound {
                 self.mark_lost("ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!");
@@ -324,9 +316,9 @@ impl<'a> ClaimBinder<'a> {
     /// Makes the claim and a volume refer to each other.
     fn bind(&mut self, wanted: &Claim, volume: &mut Value) {
         volumes::reserve(volume, &wanted.reference);
-        set_phase(self.view, volume, "Bound", self.context.now);
+        set_phase(volume, "Bound", self.context.now);
 
-        if wanted.volume.is_empty() && self.view.settings.storage_protocol {
+        if wanted.volume.is_empty() {
             self.annotate(BOUND_BY_CONTROLLER, "yes");
         }
         self.annotate(BIND_COMPLETED, "yes");

@@ -16,7 +16,7 @@ const RETRY_SECS: u64 = 5;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let object = view.cluster.get(key).filter(|pod| view.settings.storage_protocol && pod.is_active_pod());
+    let object = view.cluster.get(key).filter(|pod| pod.is_active_pod());
     let Some(object) = object else { return Ok(plan) };
     let Some(pod) = view.load_current_as::<kind::Pod>(object)? else { return Ok(plan) };
 

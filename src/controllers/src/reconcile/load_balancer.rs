@@ -58,9 +58,6 @@ type Outcome = Result<Vec<Ipv4Addr>, (&'static str, String)>;
 
 pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    if !view.settings.node_load_balancers {
-        return Ok(plan);
-    }
 
     let nodes = view.cluster.resource("", "nodes", "").filter(|node| node.deletion.is_none());
     let carriers: Vec<Carrier<'_>> = nodes

@@ -10,9 +10,6 @@ use crate::view::{LoadError, ReconcileContext, View};
 /// Creates or deletes the APIService at `key`. An APIService that a user has made is left alone.
 pub(super) fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    if !view.settings.upstream_objects {
-        return Ok(plan);
-    }
     let name = key.parts().name;
     let Some((version, group)) = name.split_once('.') else { return Ok(plan) };
 

@@ -90,9 +90,7 @@ fn find_ca_data(view: &View<'_>) -> Result<Option<Value>, LoadError> {
 
 /// Creates the missing ones of the objects that every cluster has, and adds missing rules to its default roles.
 fn create_cluster_objects(plan: &mut Plan, view: &View<'_>, context: &mut ReconcileContext) -> Result<(), LoadError> {
-    for own in
-        system_objects::cluster_objects().iter().filter(|own| view.settings.upstream_objects || !own.needs_feature)
-    {
+    for own in system_objects::cluster_objects() {
         let Some(place) = view.cluster.key(own.group, own.resource, own.namespace, own.name) else { continue };
         let Some(record) = view.source.record(&place)? else {
             plan.create(place, own.create(&context.new_metadata(own.namespace, own.name)));

@@ -79,7 +79,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     if phase != "Bound" && volume.is_terminating() && has_finalizer(&volume.value, VOLUME_PROTECTION) {
         remove_finalizer(&mut plan, view.cluster, volume, VOLUME_PROTECTION);
-    } else if set_phase(view, &mut volume.value, phase, context.now) {
+    } else if set_phase(&mut volume.value, phase, context.now) {
         if phase == "Failed" {
             let message = "no provisioner can delete the data of this volume; delete the data and the volume yourself";
             field::set(&mut volume.value, &["status", "message"], message);
@@ -88,7 +88,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
         plan.update(volume);
     } else {
-        restore_finalizer(&mut plan, view, volume.into_stored(), VOLUME_PROTECTION);
+        restore_finalizer(&mut plan, volume.into_stored(), VOLUME_PROTECTION);
     }
     Ok(plan)
 }
@@ -118,13 +118,11 @@ pub fn release_attributes_class(view: &View<'_>, key: &Key) -> Result<Plan, Load
 }
 
 /// Sets the phase of a volume. Returns whether it had another phase.
-pub(super) fn set_phase(view: &View<'_>, volume: &mut Value, phase: &str, now: Timestamp) -> bool {
+pub(super) fn set_phase(volume: &mut Value, phase: &str, now: Timestamp) -> bool {
     let is_changed = field::text(volume, &["status", "phase"]) != Some(phase);
     field::set(volume, &["status", "phase"], phase);
     if is_changed {
         field::remove(volume, &["status", "message"]);
-    }
-    if is_changed && view.settings.storage_protocol {
         field::set(volume, &PHASE_TIME, now.rfc3339());
     }
     is_changed
@@ -169,7 +167,7 @@ fn relation(view: &View<'_>, volume: &Loaded<kind::PersistentVolume>) -> Relatio
         .and_then(|key| view.cluster.get(&key))
         .filter(|claim| claim.uid == volume.fields().claim_ref_uid());
     // The volume may be newer than the cached claim, so its own phase counts too.
-    let is_bound = !view.settings.storage_protocol || volume.fields().status_phase().unwrap_or_default() == "Bound";
+    let is_bound = volume.fields().status_phase().unwrap_or_default() == "Bound";
 
     match claim.map(|claim| &claim.facts) {
         None => Relation::Left,
@@ -209,7 +207,7 @@ fn find_end_of_keeping(
         class_name(&volume.value).and_then(|name| view.cluster.key("storage.k8s.io", "storageclasses", "", name));
     let class = class.map_or(Ok(None), |key| view.load(&key))?;
     let wish = volume.annotation(KEEP_DELETED).or_else(|| class.as_ref()?.annotation(KEEP_DELETED));
-    if wish == Some("false") || !view.settings.storage_protocol {
+    if wish == Some("false") {
         return Ok(None);
     }
 
@@ -301,7 +299,7 @@ fn clean(
         plan.admit_group(group, view, context.now)?;
     }
 
-    if set_phase(view, &mut volume.value, "Released", context.now) {
+    if set_phase(&mut volume.value, "Released", context.now) {
         plan.update(volume);
     }
     Ok(plan)

@@ -677,14 +677,9 @@ fn read_settings(shared: &Shared, record: &[u8]) -> Settings {
             .unwrap_or(defaults.pod_toleration_secs),
         api_address: record.service_cidr.as_deref().and_then(system_objects::api_address),
         service_range: record.service_cidr.as_deref().and_then(crate::view::ip_range::Range::parse),
-        node_load_balancers: replica.is_active(Feature::NodeLoadBalancers),
         rules: Rules::at(replica.feature_level()),
-        storage_protocol: replica.is_active(Feature::StorageProtocol),
-        upstream_objects: replica.is_active(Feature::UpstreamObjects),
         written_conditions: replica.is_active(Feature::WrittenConditions),
-        pod_security_floor: replica
-            .is_active(Feature::PodSecurity)
-            .then(|| record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default()),
+        pod_security_floor: record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default(),
         history_window_secs: history_window.map_or(defaults.history_window_secs, |window| window.as_secs()),
         epoch: replica.status().epoch,
         finished_pods_max: if replica.is_active(Feature::FinishedPods) { defaults.finished_pods_max } else { None },

@@ -31,16 +31,11 @@ fn create_service(world: &mut World, ip: &str) -> Key {
 fn missing_addresses_and_the_default_range_are_created() {
     let mut world = World::new();
     world.settings.service_range = Range::parse("10.96.0.0/12");
-    world.settings.upstream_objects = false;
     world.put(&World::key("", "namespaces", "", "default"), json!({}));
     create_service(&mut world, "10.96.0.5");
     let address = key(IP_ADDRESSES, "10.96.0.5");
     let range = key(SERVICE_CIDRS, "kubernetes");
-    assert_eq!(world.get(&address), None);
-    assert_eq!(world.get(&range), None);
 
-    world.settings.upstream_objects = true;
-    world.restart();
     for _ in 0..2 {
         world.settle();
         let parent = json!({"resource": "services", "namespace": "default", "name": "web"});

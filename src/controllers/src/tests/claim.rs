@@ -69,7 +69,7 @@ fn a_claim_gets_a_directory_of_a_node() {
     assert!(world.get(&claim).is_some(), "a Pod uses it");
 
     // Pod Security does not keep the data from being deleted.
-    world.settings.pod_security_floor = Some(quilt_objects::admission::pod_security::Level::Restricted);
+    world.settings.pod_security_floor = quilt_objects::admission::pod_security::Level::Restricted;
     world.delete(&pod);
     world.settle();
     assert!(world.get(&claim).is_none());
@@ -339,13 +339,7 @@ fn an_ephemeral_volume_has_a_claim_while_its_pod_exists() {
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let volume = json!({"name": "tmp", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}});
 
-    world.settings.storage_protocol = false;
     world.put(&pod, json!({"spec": {"volumes": [volume]}}));
-    world.settle();
-    assert!(world.get(&claim).is_none());
-
-    world.settings.storage_protocol = true;
-    world.restart();
     world.settle();
     let made = world.get(&claim).expect("present");
     assert_eq!(made["spec"]["storageClassName"], "local-path");

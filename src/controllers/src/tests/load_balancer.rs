@@ -177,7 +177,7 @@ fn other_controllers_keep_their_addresses() {
     assert_eq!(addresses(&mut world, &next), BOTH, "the port is free again");
 }
 
-/// A placeholder address is replaced only once a node can carry the traffic, and every replica supports that.
+/// A placeholder address is replaced only once a node can carry the traffic.
 #[test]
 fn an_address_of_the_pool_is_released() {
     let mut world = World::new();
@@ -189,12 +189,7 @@ fn an_address_of_the_pool_is_released() {
     world.change(&web, |service| service["status"]["loadBalancer"]["ingress"] = json!([{"ip": "203.0.113.5"}]));
     assert_eq!(addresses(&mut world, &web), ["203.0.113.5"]);
 
-    world.settings.node_load_balancers = false;
     carrier(&mut world, 1);
-    assert_eq!(addresses(&mut world, &web), ["203.0.113.5"]);
-
-    world.settings.node_load_balancers = true;
-    world.restart();
     assert_eq!(addresses(&mut world, &web), ["10.0.0.1"]);
     assert_eq!(world.get(&record), None);
 }

@@ -237,7 +237,7 @@ fn pods_wait_for_pod_security() {
     for (floor, label, pods) in
         [(Level::Baseline, "privileged", 1), (Level::Privileged, "baseline", 1), (Level::Privileged, "privileged", 3)]
     {
-        world.settings.pod_security_floor = Some(floor);
+        world.settings.pod_security_floor = floor;
         world.change(&namespace, |namespace| namespace["metadata"]["labels"][LABEL] = json!(label));
         world.settle();
         assert_eq!(active(&world), pods, "{floor:?} {label}");

@@ -126,18 +126,12 @@ pub struct Settings {
     pub api_address: Option<Ipv4Addr>,
     /// The cluster's own range of cluster IPs, once the record is known.
     pub service_range: Option<Range>,
-    /// Whether every replica gives load balancers the addresses of nodes.
-    pub node_load_balancers: bool,
     /// The defaults and validation that every replica has.
     pub rules: Rules,
-    /// Whether every replica attaches volumes, and leaves claims to their provisioners.
-    pub storage_protocol: bool,
-    /// Whether every replica updates Kubernetes' built-in objects, and the zones of slices.
-    pub upstream_objects: bool,
     /// Whether every replica takes back the conditions that controllers write about lost nodes.
     pub written_conditions: bool,
-    /// The Pod Security level that no namespace goes below; `None` until every replica enforces their labels.
-    pub pod_security_floor: Option<Level>,
+    /// The Pod Security level that no namespace goes below.
+    pub pod_security_floor: Level,
     /// The time for which the data of a deleted claim is kept.
     pub history_window_secs: u64,
     /// The epoch of the control plane, which is 0 unless it was restored.
@@ -154,12 +148,9 @@ impl Default for Settings {
             pod_toleration_secs: 30,
             api_address: None,
             service_range: None,
-            node_load_balancers: true,
             rules: Rules::LATEST,
-            storage_protocol: true,
-            upstream_objects: true,
             written_conditions: true,
-            pod_security_floor: Some(Level::Privileged),
+            pod_security_floor: Level::Privileged,
             history_window_secs: 3_600,
             epoch: 0,
             finished_pods_max: Some(FINISHED_PODS_MAX),

@@ -14,7 +14,7 @@ use anyhow::Context;
 use quilt_kube_api::control_plane::{Authorities, PemPair, Roster};
 use quilt_kube_api::{RootKey, ServingCa};
 use quilt_proto::{ReplicaId, Revision};
-use quilt_raft::{Consistency, Feature, Replica, View};
+use quilt_raft::{Consistency, Replica, View};
 
 use super::api_addresses::{self, ApiAddresses};
 use super::names::{self, Wanted};
@@ -95,16 +95,14 @@ impl Renewal {
             let interval = if self.api_addresses.has_clusters { CHECK_INTERVAL } else { RETRY_INTERVAL };
             let _ = tokio::time::timeout(interval, self.wait_for_name_change(names_read_at)).await;
 
-            let has_shared_names = self.replica.is_active(Feature::SharedNames);
             let latest = self.replica.read(Consistency::Linearizable, READ_TIMEOUT).await;
-            names_read_at = if has_shared_names { latest.as_ref().ok().map(View::revision) } else { None };
+            names_read_at = latest.as_ref().ok().map(View::revision);
 
             let mut result = match &latest {
                 Ok(view) => self.renew(view, Source::Latest),
                 Err(_) => self.check(),
             };
             if result.is_ok()
-                && has_shared_names
                 && let Ok(view) = &latest
             {
                 result = self.store_first_names(view).await;
@@ -128,7 +126,6 @@ impl Renewal {
     /// Completes when the shared names may have changed after the revision `since`. Without a revision, it completes as
     /// soon as they can be read.
     async fn wait_for_name_change(&self, since: Option<Revision>) {
-        self.replica.activation(Feature::SharedNames).await;
         let has_changed = match since.zip(Roster::shared_names_prefix()) {
             Some((revision, prefix)) => self.replica.watch(prefix, revision).next().await.is_ok(),
             None => self.replica.ready().wait_for(|ready| *ready).await.is_ok(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quilt_kube_api::RootKey;
 use quilt_kube_api::control_plane::{KeyMatch, Roster};
 use quilt_kube_api::seal::fingerprint;
-use quilt_raft::{Feature, Replica, View};
+use quilt_raft::{Replica, View};
 use quilt_storage::Home;
 
 use crate::exit::{Failure, hinted};
@@ -117,7 +117,6 @@ pub async fn guard(key: &KeyFile, replica: &Replica, data_dir: &Path) -> anyhow:
         tracing::warn!(%error, "cannot record the fingerprint of the root key before the next start");
     }
 
-    replica.activation(Feature::RootKeyFingerprint).await;
     let roster = Roster::new(replica.clone(), WRITE_DEADLINE);
     while let Err(error) = roster.store_fingerprint(&key.key).await {
         tracing::debug!(%error, "cannot store the fingerprint of the root key yet");

@@ -1,5 +1,5 @@
 //! Creates, lists and revokes admin keys, and the login tokens that are exchanged for an admin key. Only digests are
-//! stored. The caller makes sure that `Feature::AdminKeys` is active.
+//! stored.
 //!
 //! A key that a short-lived key creates inherits that key's *bound*: it expires and is revoked with its creator.
 

@@ -72,8 +72,7 @@ impl Roster {
         }
     }
 
-    /// Stores the fingerprint of the root key, if there is none and the key decrypts the CAs. The caller makes sure that
-    /// `Feature::RootKeyFingerprint` is active.
+    /// Stores the fingerprint of the root key, if there is none and the key decrypts the CAs.
     ///
     /// # Errors
     /// See [`RosterError`].

@@ -47,8 +47,7 @@ impl Roster {
         Self::setting_prefix(RESOURCE)
     }
 
-    /// Changes the shared names, and returns the result. If none were ever stored, they start with `first`. The caller
-    /// makes sure that `Feature::SharedNames` is active.
+    /// Changes the shared names, and returns the result. If none were ever stored, they start with `first`.
     ///
     /// # Errors
     /// See [`RosterError`].

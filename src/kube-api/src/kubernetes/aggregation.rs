@@ -23,13 +23,12 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the APIService of a group and version, from this replica's own state.
 pub(crate) fn find(request: &ClusterRequest, group: &str, version: &str) -> Option<ApiService> {
-    let replica = &request.api.replica;
-    if !is_open(replica, group, version) {
+    if !is_open(group, version) {
         return None;
     }
 
     // An error is ignored, so that a client who may not see the cluster gets the same refusal as for any other path.
-    ApiService::find(replica, &replica.own_view(), request.cluster.id.as_str(), group, version).ok()?
+    ApiService::find(&request.api.replica.own_view(), request.cluster.id.as_str(), group, version).ok()?
 }
 
 /// Passes a request for objects on to the server of `service`.
@@ -62,13 +61,12 @@ pub(crate) async fn document(request: &ClusterRequest, target: &Target) -> Resul
         _ => return Ok(None),
     };
 
-    let replica = &request.api.replica;
-    if !is_open(replica, group, version) {
+    if !is_open(group, version) {
         return Ok(None);
     }
 
     let view = request.newest_view().await?;
-    let Some(service) = ApiService::find(replica, &view, request.cluster.id.as_str(), group, version)? else {
+    let Some(service) = ApiService::find(&view, request.cluster.id.as_str(), group, version)? else {
         return Ok(None);
     };
 
@@ -122,7 +120,7 @@ impl Api {
     pub async fn read_metrics(self: Arc<Self>, cluster: String, group: &str, path: String) -> Result<Value, String> {
         let mut found = Vec::new();
         for version in ["v1beta2", "v1beta1"] {
-            let service = ApiService::find(&self.replica, &self.replica.own_view(), &cluster, group, version);
+            let service = ApiService::find(&self.replica.own_view(), &cluster, group, version);
             if let Some(service) = service.map_err(|error| error.to_string())? {
                 found.push(service);
             }

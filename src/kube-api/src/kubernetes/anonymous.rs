@@ -14,7 +14,6 @@ use http::{Method, Response, StatusCode};
 use quilt_objects::kinds::Kind;
 use quilt_objects::rules::system_objects::CLUSTER_INFO;
 use quilt_proto::ClusterId;
-use quilt_raft::Feature;
 use quilt_values::field;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
@@ -25,14 +24,13 @@ use crate::http::negotiate::{Shapes, accept};
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
 use crate::http::route::{ResourcePath, Target};
-use crate::kubernetes::context::Api;
 use crate::kubernetes::render::{Renderer, include, respond_value};
 use crate::kubernetes::request::KubeRequest;
 use crate::store::records;
 use crate::write::cluster_info;
 
 /// Whether roles may allow this request without a credential.
-pub(crate) fn may_ask(api: &Api, method: &Method, target: &Target) -> bool {
+pub(crate) fn may_ask(method: &Method, target: &Target) -> bool {
     let (namespace, name) = CLUSTER_INFO;
     let is_public = match target {
         Target::OpenIdConfiguration | Target::OpenIdKeys => true,
@@ -49,7 +47,7 @@ pub(crate) fn may_ask(api: &Api, method: &Method, target: &Target) -> bool {
         _ => false,
     };
 
-    is_public && method == Method::GET && api.replica.is_active(Feature::ClusterInfo)
+    is_public && method == Method::GET
 }
 
 /// Replaces an error that would reveal something about the cluster with a 401.

@@ -22,9 +22,6 @@ use crate::http::query::{DryRun, ReadAt};
 use crate::store::directory;
 
 const COORDINATION: &str = "coordination.k8s.io";
-/// The API groups in which release 0.2.0 counts no request. They stay free until the control plane has enabled the
-/// feature that limits each tenant as a whole.
-const FORMERLY_FREE_GROUPS: [&str; 3] = ["authentication.k8s.io", "authorization.k8s.io", COORDINATION];
 /// The largest Lease that is free, and the largest body that is read before it is counted.
 const SMALL_BYTES: usize = 4 << 10;
 
@@ -90,11 +87,7 @@ pub(crate) async fn admit(
     let limits = &request.api.limits;
 
     // Access reviews are free, because a server whose question about access is refused stops working.
-    let is_free = |kind: &Kind| {
-        review::is_review(kind)
-            || token_review::is_token_review(kind)
-            || (FORMERLY_FREE_GROUPS.contains(&&*kind.group) && !limits.are_tenants_limited())
-    };
+    let is_free = |kind: &Kind| review::is_review(kind) || token_review::is_token_review(kind);
     if !limits.apply_to(Some(request.cluster.id.as_str())) || kind.is_some_and(is_free) {
         return free;
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use quilt_objects::views::api_services;
 use quilt_proto::{Compare, KeyPrefix, Op, Revision};
-use quilt_raft::{Consistency, Feature, View};
+use quilt_raft::{Consistency, View};
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -90,7 +90,6 @@ async fn commit(
 }
 
 async fn run_round(rounds: &mut Rounds<ClusterState>, writer: &Arc<Writer>) -> Result<(), Problem> {
-    writer.store.replica.activation(Feature::Aggregation).await;
     let view = writer.store.replica.read(Consistency::Stale, WRITE_DEADLINE).await?;
     Ok(rounds.run_round(writer, &view).await?)
 }
@@ -128,8 +127,7 @@ impl ClusterState {
             return Ok(());
         }
 
-        let replica = &writer.store.replica;
-        let is_needed = !ApiService::all(replica, view, cluster)?.is_empty();
+        let is_needed = !ApiService::all(view, cluster)?.is_empty();
         if !is_needed {
             self.task = None;
         } else if self.task.is_none() {
@@ -139,7 +137,7 @@ impl ClusterState {
         let plan = |view: &View| {
             let Some(prefix) = internal_prefix(cluster, DISCOVERIES) else { return Ok(WritePlan::Unchanged(())) };
             let mut unused: HashMap<_, _> = view.revisions(&prefix)?.into_iter().collect();
-            for key in ApiService::all(replica, view, cluster)?.iter().filter_map(ApiService::discovery_key) {
+            for key in ApiService::all(view, cluster)?.iter().filter_map(ApiService::discovery_key) {
                 unused.remove(&key);
             }
             let Some((key, revision)) = unused.into_iter().next() else { return Ok(WritePlan::Unchanged(())) };
@@ -171,7 +169,7 @@ async fn follow_api_services(writer: Arc<Writer>, cluster: String) {
     loop {
         let view = writer.store.replica.own_view();
         let is_due = has_changed(&view, &prefixes, since) || probed.values().any(|last| last.next <= Instant::now());
-        if is_due && let Ok(services) = ApiService::all(&writer.store.replica, &view, &cluster) {
+        if is_due && let Ok(services) = ApiService::all(&view, &cluster) {
             let mut checks = Vec::new();
             for service in services {
                 let last = probed.remove(service.stored.name());

@@ -11,7 +11,7 @@ use http::{Request, Response};
 use quilt_api_types::console::{Cluster, Clusters, Login, Provider, SESSION_PATH, Session, Traffic, UserKind};
 use quilt_api_types::service::SUCCESS;
 use quilt_proto::Op;
-use quilt_raft::{Consistency, Feature, View};
+use quilt_raft::{Consistency, View};
 use tokio::time::Instant;
 
 use super::Mount;
@@ -237,10 +237,6 @@ impl ConsoleRequest<'_> {
     async fn issue(&self, parent: &Parent, sender: &Authenticated) -> Result<Session, Problem> {
         let identity = self.identify(sender);
         let replica = &self.api.replica;
-        if !self.api.store.has_feature(Feature::ConsoleTokens).await {
-            return Err(Problem::unavailable("this login needs feature level 2")
-                .hint("log in with a key; quiltd status shows what holds the level back"));
-        }
 
         let permit = self.count(&identity, Class::Write).await?;
         let _seat = permit.begin().await?;

@@ -77,7 +77,7 @@ async fn route_request(
     let credentials = read_credentials(api, &parts, named).await;
     *login = Some(credentials.method());
     if credentials.is_empty() {
-        let route = parsed.ok().filter(|route| anonymous::may_ask(api, &parts.method, &route.target));
+        let route = parsed.ok().filter(|route| anonymous::may_ask(&parts.method, &route.target));
         let route = route.ok_or_else(Problem::unauthorized)?;
         let address = anonymous::address(&parts);
         let named = route.cluster.as_deref();

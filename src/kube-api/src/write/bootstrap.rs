@@ -9,7 +9,7 @@ use quilt_api_types::tenants::PodSecurityLevel;
 use quilt_objects::codec::record::put_back;
 use quilt_objects::rules::system_objects::{self, addresses};
 use quilt_proto::{ClusterId, Compare, Key, Op};
-use quilt_raft::{Consistency, Feature, ProposeError, ReadError, Replica, View};
+use quilt_raft::{Consistency, ProposeError, ReadError, Replica, View};
 use quilt_values::timestamp::Timestamp;
 use quilt_values::{field, well_known};
 use serde_json::{Value, json};
@@ -211,18 +211,14 @@ pub async fn cluster_objects(
     }
 
     // The Service `kubernetes`, and the records that reserve its address.
-    let has_feature = replica.is_active(Feature::UpstreamObjects);
     if let Some(address) = system_objects::api_address(&cluster.service_cidr) {
         let (namespace, name) = well_known::API_SERVICE;
-        if has_feature {
-            let key =
-                |(group, resource): (&str, &str), name: &str| Key::new(&cluster.id, group, resource, "", name).ok();
-            let range = addresses::default_range(&metadata(addresses::DEFAULT_RANGE, None), &cluster.service_cidr);
-            want(key(addresses::SERVICE_CIDRS, addresses::DEFAULT_RANGE), &range, Vec::new());
-            let ip = address.to_string();
-            let held = addresses::ip_address(&metadata(&ip, None), &metadata(name, Some(namespace)));
-            want(key(addresses::IP_ADDRESSES, &ip), &held, Vec::new());
-        }
+        let key = |(group, resource): (&str, &str), name: &str| Key::new(&cluster.id, group, resource, "", name).ok();
+        let range = addresses::default_range(&metadata(addresses::DEFAULT_RANGE, None), &cluster.service_cidr);
+        want(key(addresses::SERVICE_CIDRS, addresses::DEFAULT_RANGE), &range, Vec::new());
+        let ip = address.to_string();
+        let held = addresses::ip_address(&metadata(&ip, None), &metadata(name, Some(namespace)));
+        want(key(addresses::IP_ADDRESSES, &ip), &held, Vec::new());
 
         let service = system_objects::api_service(metadata(name, Some(namespace)), address);
         let taken = internal(&cluster.id, "serviceips", &address.to_string())
@@ -230,7 +226,7 @@ pub async fn cluster_objects(
         want(SERVICES.key(&cluster.id, namespace, name), &service, taken.into_iter().collect());
     }
 
-    for object in system_objects::cluster_objects().iter().filter(|object| has_feature || !object.needs_feature) {
+    for object in system_objects::cluster_objects() {
         let key = Key::new(&cluster.id, object.group, object.resource, object.namespace, object.name).ok();
         want(key, &object.create(&metadata(object.name, Some(object.namespace))), Vec::new());
     }

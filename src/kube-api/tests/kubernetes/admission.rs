@@ -7,7 +7,6 @@ use http::{Method, Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use quilt_kube_api::{Api, ApiOptions, RootKey, Server};
-use quilt_raft::Feature;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, mpsc};
 
@@ -73,7 +72,6 @@ impl Fixture {
         let (sender, seen) = mpsc::unbounded_channel();
         let server = HttpsServer::start(move |request| answer(request, sender.clone())).await;
         let plane = server.plane().await;
-        plane.replica.activation(Feature::AdmissionWebhooks).await;
         Self { plane, server, seen: Mutex::new(seen) }
     }
 
@@ -383,16 +381,4 @@ async fn a_mutating_policy_is_reinvoked() {
 
     world.configure("mutating", "a", "append-w", json!({"rules": rules("CREATE", &["configmaps"])})).await;
     assert_eq!(trace(world.plane.post(CONFIG_MAPS, &checked("b")).await), "pwp");
-}
-
-#[tokio::test]
-async fn nothing_is_enforced_while_an_earlier_release_is_a_member() {
-    let world = Fixture { plane: Plane::start_at_level_1().await, ..Fixture::start().await };
-    let webhook = json!({"name": "a.example.com", "clientConfig": world.server.client_config("deny"),
-        "sideEffects": "None", "admissionReviewVersions": ["v1"], "rules": rules("*", &["*"])});
-    let configuration = json!({"metadata": {"name": "a"}, "webhooks": [webhook]});
-
-    let created = world.plane.post(&format!("{GROUP}/validatingwebhookconfigurations"), &configuration).await;
-    assert!(warnings(&created).concat().contains("until all replicas are upgraded"));
-    world.plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
 }

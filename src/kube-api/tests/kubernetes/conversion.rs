@@ -436,7 +436,6 @@ async fn updates_migrate_to_the_storage_version() {
 async fn a_clone_keeps_the_stored_version() {
     let hook = Hook::start().await;
     let plane = hook.plane().await;
-    plane.replica.activation(quilt_raft::Feature::Restores).await;
     plane.post(DATABASES, &v1("a")).await.expect(201);
 
     let mut versions = hook.definition()["spec"]["versions"].clone();

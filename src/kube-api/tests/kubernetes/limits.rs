@@ -320,8 +320,7 @@ async fn full_lists_keep_nobody_out() {
     }
 }
 
-/// Without settings, as in a control plane that was upgraded, nothing is counted. The same holds while a replica of an
-/// earlier release is a member.
+/// Without settings, as in a control plane that was upgraded, nothing is counted.
 #[tokio::test]
 async fn without_settings_nothing_is_counted() {
     let plane = Plane::start().await;

@@ -14,7 +14,6 @@ mod undo_property;
 use std::collections::BTreeMap;
 
 use quilt_api_types::restore::{Action, Restore, State};
-use quilt_raft::Feature;
 use quilt_values::field;
 use serde_json::{Value, json};
 
@@ -62,13 +61,6 @@ fn service(name: &str, address: &str) -> Value {
 }
 
 impl Plane {
-    /// Starts a control plane that has a custom resource and the feature for restores.
-    async fn restoring() -> Self {
-        let plane = Self::defined().await;
-        plane.replica.activation(Feature::Restores).await;
-        plane
-    }
-
     fn revision(&self) -> String {
         self.replica.own_view().revision().to_string()
     }
@@ -166,7 +158,7 @@ impl Plane {
 #[tokio::test]
 async fn a_deleted_namespace_comes_back_in_one_transaction() {
     for is_complete in [false, true] {
-        let plane = Plane::restoring().await;
+        let plane = Plane::defined().await;
         plane.fill_shop().await;
         plane.post(CONFIG_MAPS, &config_map("untouched")).await.expect(201);
         let at = plane.revision();
@@ -193,7 +185,7 @@ async fn a_deleted_namespace_comes_back_in_one_transaction() {
 
 #[tokio::test]
 async fn only_the_plan_that_was_shown_is_executed_and_only_once() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let secret = format!("{SHOP}/secrets/web");
     plane.fill_shop().await;
     let request = json!({"at": plane.revision(), "namespace": "shop"});
@@ -225,7 +217,7 @@ async fn only_the_plan_that_was_shown_is_executed_and_only_once() {
 
 #[tokio::test]
 async fn fields_get_back_their_managers() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let path = format!("{DEPLOYMENTS}/web?fieldManager=git");
     plane.patch(&path, APPLY, &deployment("web", 1)).await.expect(201);
     let at = plane.revision();
@@ -239,7 +231,7 @@ async fn fields_get_back_their_managers() {
 
 #[tokio::test]
 async fn an_export_becomes_a_clone_or_a_copy() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     plane.fill_shop().await;
     let before = plane.objects("").await;
 
@@ -259,7 +251,7 @@ async fn an_export_becomes_a_clone_or_a_copy() {
 /// `serde_json` would read an object with this key back as another object, or not at all.
 #[tokio::test]
 async fn no_write_stores_the_key_that_serde_json_reserves() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let revisions = "/apis/apps/v1/namespaces/default/controllerrevisions";
     let data = json!({"x": [{quilt_values::document::RESERVED_KEY: "[1]"}]});
     let object = json!({"apiVersion": "apps/v1", "kind": "ControllerRevision", "metadata": {"name": "a"}, "revision": 1, "data": data});
@@ -271,7 +263,7 @@ async fn no_write_stores_the_key_that_serde_json_reserves() {
 
 #[tokio::test]
 async fn bad_requests_say_what_is_wrong() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let at = plane.revision();
     let object = |kind: &str| json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "a"}, "data": 1});
     let cases = [
@@ -299,5 +291,4 @@ async fn bad_requests_say_what_is_wrong() {
 
     assert_eq!(plane.revision(), at);
     plane.get("/quilt/export?namespace=typo").await.refusal(404, "NotFound");
-    assert_refused(Plane::start_at_level_1().await.post(RESTORE, &json!({"at": "1"})).await, 409, "feature level 2");
 }

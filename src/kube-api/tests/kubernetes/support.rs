@@ -103,7 +103,7 @@ impl Plane {
         Self::start_on(Replica::memory(ReplicaId(1)).await, options).await
     }
 
-    /// Starts a control plane at feature level 1, which is its level while a replica runs an earlier release.
+    /// Starts a control plane that stays at feature level 1.
     pub(crate) async fn start_at_level_1() -> Self {
         let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
         let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");

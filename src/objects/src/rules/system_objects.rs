@@ -98,8 +98,6 @@ pub struct SystemObject {
     pub name: &'static str,
     /// Everything except the name, the namespace, the uid and the time of creation.
     pub content: Value,
-    /// Whether the object is created only once all control-plane replicas support the feature `UpstreamObjects`.
-    pub needs_feature: bool,
     /// Fragments of JSON that a stored role or binding contains if nothing is missing in it.
     marks: Vec<String>,
 }
@@ -119,9 +117,8 @@ static OBJECTS: LazyLock<Vec<SystemObject>> = LazyLock::new(|| {
     });
     let volumes = SystemObject::new("storage.k8s.io", "storageclasses", STORAGE_CLASS, volumes);
 
-    let later = roles::for_controllers().into_iter().chain(served::all());
-    let later = later.map(|object| SystemObject { needs_feature: true, ..object });
-    roles::all().into_iter().chain(classes).chain([volumes]).chain(later).collect()
+    let for_controllers = roles::for_controllers();
+    roles::all().into_iter().chain(classes).chain([volumes]).chain(for_controllers).chain(served::all()).collect()
 });
 
 /// Returns the objects of every cluster: roles, their bindings, priority classes, the storage class, APIServices and
@@ -155,7 +152,7 @@ impl SystemObject {
             _ => [Vec::new(), Vec::new()],
         };
 
-        Self { group, resource, namespace: "", name, content, needs_feature: false, marks: marks.concat() }
+        Self { group, resource, namespace: "", name, content, marks: marks.concat() }
     }
 
     /// Returns the object as it is created. `own` has its name, uid and time of creation.

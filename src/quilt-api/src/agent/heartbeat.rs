@@ -15,7 +15,7 @@ use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::leader::request_leader;
 use quilt_kube_api::write::admission::Part;
 use quilt_proto::leader_service::{EventsRequest, NodeName, PodEvent};
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use quilt_values::event::{DUPLICATE_NODE, NETWORK_UNAVAILABLE};
 use quilt_values::{condition, field, well_known};
 use serde_json::{Map, Value};
@@ -89,7 +89,6 @@ pub(crate) async fn heartbeat(
 
     let now = call.attempts.now().rfc3339();
     let ca = read_ca_digest(call.headers);
-    let reach = if call.replica().is_active(Feature::NodeLabelRestriction) { Reach::Own } else { Reach::All };
     let change = |node: &mut Value| {
         let before = node.clone();
         if let Some(host) = &host {
@@ -100,7 +99,7 @@ pub(crate) async fn heartbeat(
         }
 
         apply_network_problem(network_problem.as_deref(), node, &now);
-        report.apply(node, reach, &now);
+        report.apply(node, Reach::Own, &now);
         resources::copy_extended(node);
         if let Some(ca) = ca {
             field::set(node, &["metadata", "annotations", well_known::CA_SHA256], ca);
@@ -124,7 +123,7 @@ pub(crate) async fn heartbeat(
         let mut changed = agent.node.value.clone();
         change(&mut changed)?;
 
-        let refused = if reach == Reach::Own { report.restricted_label(&agent.node.value) } else { None };
+        let refused = report.restricted_label(&agent.node.value);
         if changed == agent.node.value {
             if refused.is_none() {
                 agents.unchanged.remember(call.headers, view, &agent, body)?;

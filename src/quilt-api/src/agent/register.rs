@@ -22,7 +22,7 @@ use quilt_kube_api::store::subnets::{subnet_name, subnet_record};
 use quilt_kube_api::store::{NODES, StoredObject, put_expiring_record, put_record, record};
 use quilt_kube_api::write::lifecycle::nodes::name_record;
 use quilt_proto::{Compare, Key, Op};
-use quilt_raft::{Feature, Replica, View};
+use quilt_raft::{Replica, View};
 use quilt_values::timestamp::Timestamp;
 use quilt_values::{field, well_known};
 use serde_json::{Map, Value, json};
@@ -117,9 +117,7 @@ pub(crate) async fn register(
 ) -> Result<Reply, Problem> {
     call.check(|view| call.joining(view, cluster).map(|_| ())).await?;
     let body = RegistrationBody::read(body)?;
-    if let Some(label) = body.report.restricted_label(&Value::Null)
-        && call.replica().is_active(Feature::NodeLabelRestriction)
-    {
+    if let Some(label) = body.report.restricted_label(&Value::Null) {
         return Err(refuse_label(label, "the node was not registered"));
     }
 

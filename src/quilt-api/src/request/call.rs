@@ -194,7 +194,7 @@ impl Call<'_> {
         };
         let authenticated = self.tenant_keys.authenticate(view, accepts)?;
         let mut tenant = authenticated
-            .and_then(|found| Tenant::from_authenticated(found, named, self.replica()))
+            .and_then(|found| Tenant::from_authenticated(found, named))
             .ok_or_else(|| unknown_key(view))?;
 
         if self.audit_event.is_on() {
@@ -330,7 +330,7 @@ pub(crate) struct Tenant {
 
 impl Tenant {
     /// Returns `None` for a principal that cannot act as a tenant. `named` is the tenant in the request's header.
-    fn from_authenticated(authenticated: Authenticated, named: Option<&str>, replica: &Replica) -> Option<Self> {
+    fn from_authenticated(authenticated: Authenticated, named: Option<&str>) -> Option<Self> {
         let Authenticated { principal, compares } = authenticated;
         let (id, bound) = match &principal {
             Principal::Tenant { id, bound, .. } => (id.clone(), bound.clone()),
@@ -339,7 +339,6 @@ impl Tenant {
             Principal::User(_) => return None,
         };
 
-        let bound = if bound.is_some() && replica.is_active(Feature::BoundCredentials) { bound } else { None };
         Some(Self { id, principal, bound, compares })
     }
 

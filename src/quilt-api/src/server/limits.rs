@@ -118,7 +118,7 @@ pub(super) async fn admit_body(
     standing: &mut Standing,
 ) -> Result<Option<Permit>, Problem> {
     let limits = &call.api.limits;
-    let is_bounded = |cluster| limits.are_tenants_limited() && limits.apply_to(Some(cluster));
+    let is_bounded = |cluster| limits.apply_to(Some(cluster));
 
     let (identity, stored) = match *route {
         Route::Apply => {

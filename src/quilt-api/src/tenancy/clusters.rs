@@ -14,11 +14,11 @@ use quilt_kube_api::store::directory::{
 use quilt_kube_api::store::{put_record, record, tenant_range};
 use quilt_kube_api::write::bootstrap;
 use quilt_proto::Compare;
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use serde_json::{Map, Value, json};
 
 use super::admin::policies;
-use super::deletion::{self, sweep};
+use super::deletion::sweep;
 use super::service_ranges;
 use crate::request::call::Call;
 use crate::request::fields::{self, check_length, in_range};
@@ -58,27 +58,9 @@ pub(crate) async fn get(call: &Call<'_>, id: &str) -> Result<Reply, Problem> {
     call.read(|view| Ok(Reply::ok(&render(&call.tenant_cluster(view, id)?.1.cluster)))).await
 }
 
-/// Returns whether all replicas support `pod_toleration_secs`. If they do not, refuses a request that sets it.
-async fn check_toleration_support(timeouts: &ClusterTimeouts, call: &Call<'_>) -> Result<bool, Problem> {
-    let is_active = deletion::is_active(call, Feature::ClusterTolerations).await;
-    if !is_active && timeouts.pod_toleration_secs.is_some() {
-        return Err(Problem::unavailable(
-            "pod_toleration_secs cannot be set while a replica of an earlier release is a member",
-        ));
-    }
-    Ok(is_active)
-}
-
-async fn compute_expiry(call: &Call<'_>, ttl_secs: Option<i64>) -> Result<Option<Expiry>, Problem> {
+fn compute_expiry(call: &Call<'_>, ttl_secs: Option<i64>) -> Result<Option<Expiry>, Problem> {
     let Some(secs) = ttl_secs else { return Ok(None) };
     let secs = in_range("ttl_secs", secs, 1, CLUSTER_TTL_SECS_MAX)?.unsigned_abs();
-
-    if !deletion::is_active(call, Feature::ClusterTtl).await {
-        return Err(Problem::unavailable(
-            "a replica of an earlier release would keep a cluster beyond its time to live",
-        )
-        .hint("finish the upgrade of all replicas; quiltd status shows their releases"));
-    }
 
     let replica = call.replica();
     Ok(Some(Expiry { cluster_ms: replica.cluster_time_ms() + secs * 1000, unix_secs: replica.wall_ms() / 1000 + secs }))
@@ -146,12 +128,12 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
         node_cidr_prefix,
         node_timeout_secs: NODE_TIMEOUT_SECS,
         placement_grace_secs: PLACEMENT_GRACE_SECS,
-        pod_toleration_secs: check_toleration_support(&timeouts, call).await?.then_some(POD_TOLERATION_SECS),
+        pod_toleration_secs: Some(POD_TOLERATION_SECS),
         pod_security_floor: PodSecurityLevel::Privileged,
         service_cidr: service_ranges::choose_range(call, service_cidr.as_deref(), block).await?,
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
         created_at: call.replica().wall_ms() / 1000,
-        expiry: compute_expiry(call, ttl_secs).await?,
+        expiry: compute_expiry(call, ttl_secs)?,
     };
     apply_timeouts(&timeouts, &mut cluster)?;
 
@@ -212,7 +194,6 @@ pub(crate) fn name_is_free(view: &View, tenant: &str, name: &str, hint: &str) ->
 pub(crate) async fn set(call: &Call<'_>, id: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.operator(view)).await?;
     let timeouts: ClusterTimeouts = fields::read(body)?;
-    check_toleration_support(&timeouts, call).await?;
 
     let written = call
         .write(|view| {

@@ -13,7 +13,7 @@ use quilt_kube_api::store::NODES;
 use quilt_kube_api::{Api, ApiOptions, RootKey, Server};
 use quilt_objects::rules::system_objects::JOINING_NODES;
 use quilt_proto::{Op, ReplicaId, Txn};
-use quilt_raft::{Options, Parts, Replica};
+use quilt_raft::Replica;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use serde_json::{Value, json};
 
@@ -45,10 +45,7 @@ struct World {
 
 impl World {
     async fn start() -> Self {
-        Self::on(Plane::start().await).await
-    }
-
-    async fn on(plane: Plane) -> Self {
+        let plane = Plane::start().await;
         let server = plane.kubernetes();
         let cluster = plane.cluster("c", "10.42.0.0/22", 24).await;
         server.api().options.serving_ca.replace("the CA");
@@ -348,26 +345,6 @@ async fn pods_in_new_clusters_tolerate_a_lost_node_for_five_minutes() {
     let set = world.plane.operator("PATCH", &path, json!({"pod_toleration_secs": 7})).await.expect(200);
     assert_eq!(set["placement_grace_secs"], 30);
     assert_eq!(world.toleration(&world.cluster).await, json!(7));
-}
-
-#[tokio::test]
-async fn joining_waits_for_the_feature_level() {
-    let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
-    let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
-    replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
-    let world = World::on(Plane::start_on(replica).await).await;
-
-    world.token("abcdef", LATER).await;
-    world.create_node(Client::Admin, "n1", json!({})).await.expect(201);
-    world.create_node(Client::Admin, "n2", json!({"podCIDR": "10.42.2.0/24"})).await.expect(403);
-
-    world.check().await;
-    assert_eq!(world.subnet_of("n1").await, Value::Null);
-    assert_eq!(keys(&world.get(Client::Admin, INFO).await.expect(200)), ["kubeconfig"]);
-    world.get(Client::Anonymous, INFO).await.expect(401);
-
-    assert_eq!(world.toleration(&world.cluster).await, 30);
-    world.plane.operator("PATCH", "/api/admin/clusters/default", json!({"pod_toleration_secs": 7})).await.expect(503);
 }
 
 /// Until the first keys are stored, both APIs ask for another attempt instead of refusing a key.

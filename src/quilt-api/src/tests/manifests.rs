@@ -24,10 +24,7 @@ struct World {
 
 impl World {
     async fn start() -> Self {
-        Self::on(Plane::start().await).await
-    }
-
-    async fn on(plane: Plane) -> Self {
+        let plane = Plane::start().await;
         let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
         let other = plane.other();
         Self { planes: [plane, other], cluster, turn: AtomicUsize::new(0) }

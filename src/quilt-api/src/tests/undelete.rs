@@ -11,8 +11,8 @@ use quilt_kube_api::control_plane::Roster;
 use quilt_kube_api::store::{CONFIG_MAPS, directory, put_expiring_record, record, tenant_range};
 use quilt_kube_api::write::bootstrap::publish_ca;
 use quilt_kube_api::{RootKey, Server};
-use quilt_proto::{ReplicaId, Txn};
-use quilt_raft::{Options, Parts, ReadError, Replica};
+use quilt_proto::Txn;
+use quilt_raft::ReadError;
 use serde_json::{Value, json};
 
 use super::{Answer, LONG, Plane, registration, text};
@@ -322,19 +322,4 @@ async fn a_cluster_is_deleted_when_its_time_to_live_ends() {
         let body = json!({"name": "c", "pod_cidr": "10.42.0.0/16", "ttl_secs": ttl_secs});
         plane.tenant("POST", "/api/clusters", body).await.refused(400, "VALIDATION_FAILED");
     }
-}
-
-#[tokio::test]
-async fn nothing_is_kept_during_an_upgrade() {
-    let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
-    let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
-    replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
-    let plane = &Plane::start_on(replica).await;
-
-    assert!(is_dropped(plane, &create_deleted(plane, "c", None).await).await);
-    let list = plane.tenant("GET", "/api/deleted-clusters", Value::Null).await.expect(200);
-    assert_eq!(list, json!({"clusters": [], "kept_secs": 0}));
-
-    let body = json!({"name": "c", "pod_cidr": "10.42.0.0/16", "ttl_secs": 60});
-    plane.tenant("POST", "/api/clusters", body).await.refused(503, "NO_LEADER");
 }

@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quilt_proto::{Event, Key, KeyError, KeyPrefix, Record, Revision, Txn};
-use quilt_raft::{
-    Batch, Changes, ClusterRunner, Decision, Feature, LeaderId, ProposeError, Replica, RunnerError, RunnerInbox,
-};
+use quilt_raft::{Batch, Changes, ClusterRunner, Decision, LeaderId, ProposeError, Replica, RunnerError, RunnerInbox};
 use quilt_values::event::{EventType, ObjectReference, PendingEvent, Recorder};
 use quilt_values::labels::Labels;
 use serde::Deserialize;
@@ -120,7 +118,6 @@ impl ClusterRunner for Runner {
         }
 
         self.leader = Some(leader);
-        self.read_features();
         let mut pending = PendingPods::new(&self.shared.metrics);
 
         loop {
@@ -174,7 +171,6 @@ impl ClusterRunner for Runner {
                 Some(question) = self.inbox.messages.recv(), if self.questions.len() < QUESTIONS_MAX => {
                     self.questions.push(question);
                 }
-                Ok(()) = self.inbox.record.changed() => self.read_features(),
                 () = tokio::task::yield_now(), if ready => {}
                 () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
             }
@@ -248,20 +244,6 @@ impl Runner {
         let Self { questions, snapshot, reached, .. } = self;
         for question in questions.extract_if(.., |question| question.revision <= *reached) {
             (question.answer)(snapshot);
-        }
-    }
-
-    /// Switches to the rules for volumes that the current feature level has.
-    fn read_features(&mut self) {
-        let shares_all_claims = !self.shared.replica.is_active(Feature::SinglePodClaims);
-        let binds_at_once = !self.shared.replica.is_active(Feature::StorageProtocol);
-
-        let volumes = self.snapshot.volumes_mut();
-        if volumes.shares_all_claims != shares_all_claims || volumes.binds_at_once != binds_at_once {
-            volumes.shares_all_claims = shares_all_claims;
-            volumes.binds_at_once = binds_at_once;
-            self.refusals = Refusals::default();
-            self.wake();
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quilt_proto::leader_service::SpreadRequest;
 use quilt_proto::{Key, KeyPrefix, Op, ReplicaId, Txn};
-use quilt_raft::{ClusterMemory, Consistency, Decision, Feature, Limit, Replica};
+use quilt_raft::{ClusterMemory, Consistency, Decision, Limit, Replica};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -273,7 +273,6 @@ async fn a_pod_waits_for_the_pods_of_its_affinity() {
 async fn pods_wait_for_their_volumes() {
     const SELECTED: &str = "volume.kubernetes.io/selected-node";
     let replica = Replica::memory(ReplicaId(1)).await;
-    tokio::time::timeout(DEADLINE, replica.activation(Feature::StorageProtocol)).await.expect("supported");
 
     let global = |group, resource, name| Key::new("default", group, resource, "", name).expect("valid");
     let class = json!({"provisioner": "disks", "volumeBindingMode": "WaitForFirstConsumer"});

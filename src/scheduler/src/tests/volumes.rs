@@ -38,29 +38,14 @@ fn using(name: &str, claim: &str) -> Pod {
     )
 }
 
-/// Runs with the rules that apply until all control-plane replicas are upgraded, under which Pods do not wait for their
-/// volumes.
 #[test]
 fn pods_follow_their_volumes() {
     let mut snapshot = two_hosts();
-    snapshot.volumes_mut().binds_at_once = true;
 
     let missing = "0/2 nodes are available: persistentvolumeclaim \"data\" not found.";
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), missing);
 
-    claim(&mut snapshot, "data", &json!({"spec": {}}));
-    assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "a");
-
-    // The claim has no volume yet, so the first Pod decides where that will be.
-    put(&mut snapshot, "first", using("first", "data"), "b");
-    put(&mut snapshot, "other", pod("other", &json!({})), "b");
-    assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "b");
-    assert_eq!(chosen(decide(&snapshot, &pod("p", &json!({})))), "a");
-
-    snapshot.remove_pod(&pod_key("first"));
-    assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "a");
-
-    claim(&mut snapshot, "data", &json!({"spec": {"volumeName": "pv"}}));
+    claim(&mut snapshot, "data", &json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}}));
     let lost = "0/2 nodes are available: 2 node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s).";
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), lost);
 

@@ -210,7 +210,6 @@ async fn an_admin_key_needs_all_rights() {
 #[tokio::test]
 async fn a_console_token_expires_and_ends_at_the_logout() {
     let kv = Fixture::new().await;
-    kv.replica.activation(quilt_raft::Feature::ConsoleTokens).await;
     let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), kv.replica.clone());
     let server = Server::new(std::sync::Arc::clone(&api), vec![api.console_mount()]);
     let call = async |method: &str, secret: &str| {

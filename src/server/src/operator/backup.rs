@@ -2,7 +2,6 @@
 //! manages the stored backups and their schedule, and exports single clusters from them.
 
 use std::io::Read;
-use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
@@ -25,8 +24,6 @@ use crate::backup::settings::{self, Settings};
 
 /// How many chunks of a backup are read ahead of a slow client.
 const CHUNKS_BUFFERED: usize = 16;
-/// How long to wait for a feature to become active. A new control plane raises its feature level in its first seconds.
-const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_DELETION: &str = "299 - \"the store forbids deletion: let a lifecycle rule of the bucket delete old backups\"";
 
 /// Streams a backup that contains every write acknowledged before the request. `?encrypt=true` has no effect while a
@@ -42,7 +39,7 @@ pub(super) async fn snapshot(
 
     let encrypts = match query.iter().flat_map(|query| query.split('&')).find(|pair| pair.starts_with("encrypt")) {
         None | Some("encrypt=false") => false,
-        Some("encrypt=true") => replica.is_active(Feature::BackupSettings),
+        Some("encrypt=true") => replica.is_active(Feature::EncryptedBackups),
         Some(other) => return Err(Refusal::invalid(format!("invalid query {other:?}"), "use encrypt=true")),
     };
 
@@ -157,11 +154,6 @@ pub(super) async fn change_schedule(
     AdminBody(change): AdminBody<ScheduleChange>,
 ) -> Result<(Option<[(HeaderName, &'static str); 1]>, Json<Schedule>), Refusal> {
     let api = &operator.api;
-    if tokio::time::timeout(ACTIVATION_TIMEOUT, api.replica.activation(Feature::BackupSettings)).await.is_err() {
-        let hint = "finish the upgrade; quiltd status shows what holds the feature level back";
-        return Err(Refusal::conflict("the schedule of backups cannot be changed below feature level 2", hint));
-    }
-
     let current = Settings::read(&api.replica.own_view())?;
     let change = current.check_change(change, &api.options.root_key).await.map_err(|error| {
         Refusal::invalid(exit::first_line(&error), "nothing was changed; see quiltd backup schedule --help")

@@ -4,7 +4,6 @@
 //! shared name that kubeconfigs use. The *floating address* is a virtual IP (VIP) that one replica holds at a time.
 
 use std::net::SocketAddrV4;
-use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -13,7 +12,6 @@ use quilt_api_types::operators::{Endpoint, NewName, NewVip, Vip};
 use quilt_host::identity::names;
 use quilt_host::tls::files::ReplicaFiles;
 use quilt_kube_api::control_plane::{Roster, SharedNames};
-use quilt_raft::Feature;
 
 use super::Operator;
 use super::body::AdminBody;
@@ -21,8 +19,6 @@ use super::refusal::Refusal;
 
 /// The limit of shared names. Every TLS handshake carries all of them in the certificate.
 const NAMES_MAX: usize = 64;
-/// How long to wait for a feature to become active. A new control plane raises its feature level in its first seconds.
-const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The port of the endpoint if this replica does not know its own address.
 const DEFAULT_PORT: u16 = 6443;
 
@@ -65,7 +61,7 @@ pub(super) async fn add(
         }
     };
 
-    let shared = operator.change_shared_names(Feature::SharedNames, add).await?;
+    let shared = operator.change_shared_names(add).await?;
     if shared.names.contains(&name) { Ok(document(&shared)) } else { Err(too_many_names()) }
 }
 
@@ -92,7 +88,7 @@ pub(super) async fn set_vip(
             shared.floating = Some(SocketAddrV4::new(ip, floating.listen.port()));
         }
     };
-    let shared = operator.change_shared_names(Feature::FloatingAddress, set).await?;
+    let shared = operator.change_shared_names(set).await?;
 
     let stored = *shared.floating.ok_or_else(too_many_names)?.ip();
     if stored != ip {
@@ -121,7 +117,7 @@ pub(super) async fn remove(
         shared.endpoint.take_if(|(endpoint, _)| *endpoint == name);
         shared.floating.take_if(|address| address.ip().to_string() == name);
     };
-    Ok(document(&operator.change_shared_names(Feature::SharedNames, remove).await?))
+    Ok(document(&operator.change_shared_names(remove).await?))
 }
 
 impl Operator {
@@ -136,16 +132,7 @@ impl Operator {
         Ok(SharedNames { names: names.map_err(|error| Refusal::unavailable(&error))?, ..SharedNames::default() })
     }
 
-    async fn change_shared_names(
-        &self,
-        feature: Feature,
-        change: impl Fn(&mut SharedNames),
-    ) -> Result<SharedNames, Refusal> {
-        if tokio::time::timeout(ACTIVATION_TIMEOUT, self.api.replica.activation(feature)).await.is_err() {
-            let hint = "upgrade and start all replicas; quiltd status shows which one holds the feature level back";
-            return Err(Refusal::conflict("a replica of an earlier release would not use shared names", hint));
-        }
-
+    async fn change_shared_names(&self, change: impl Fn(&mut SharedNames)) -> Result<SharedNames, Refusal> {
         Ok(self.roster.change_shared_names(&self.first_names()?.names, change).await?)
     }
 }

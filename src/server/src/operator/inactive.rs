@@ -2,13 +2,10 @@
 //! may expect an effect, and a later release may suddenly have one.
 
 use quilt_api_types::status::{Inactive, InactiveKind};
-use quilt_objects::admission::pod_security::Policy;
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::system_objects::is_cluster_object;
-use quilt_proto::{Key, KeyPrefix, Record};
+use quilt_proto::{Key, KeyPrefix};
 use quilt_raft::{Feature, Limit, ReadError, Replica, View};
-use quilt_values::field;
-use serde_json::Value;
 
 /// The group and plural of each kind that may be without effect, and the feature that implements the kind; `None` if
 /// this release does not implement it.
@@ -16,18 +13,8 @@ use serde_json::Value;
 /// Only kinds on which Kubernetes' own control plane acts belong here. When one is implemented, add its feature. Remove
 /// it once all releases that can be members at the same time have the feature.
 const KINDS: &[(&str, &str, Option<Feature>)] = &[
-    ("", "namespaces", Some(Feature::PodSecurity)),
-    ("admissionregistration.k8s.io", "mutatingadmissionpolicies", Some(Feature::AdmissionWebhooks)),
-    ("admissionregistration.k8s.io", "mutatingadmissionpolicybindings", Some(Feature::AdmissionWebhooks)),
-    ("admissionregistration.k8s.io", "mutatingwebhookconfigurations", Some(Feature::AdmissionWebhooks)),
-    ("admissionregistration.k8s.io", "validatingadmissionpolicies", Some(Feature::AdmissionWebhooks)),
-    ("admissionregistration.k8s.io", "validatingadmissionpolicybindings", Some(Feature::AdmissionWebhooks)),
-    ("admissionregistration.k8s.io", "validatingwebhookconfigurations", Some(Feature::AdmissionWebhooks)),
-    ("apiregistration.k8s.io", "apiservices", Some(Feature::Aggregation)),
     ("flowcontrol.apiserver.k8s.io", "flowschemas", None),
     ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations", None),
-    ("networking.k8s.io", "ipaddresses", Some(Feature::UpstreamObjects)),
-    ("networking.k8s.io", "servicecidrs", Some(Feature::UpstreamObjects)),
 ];
 
 /// The count stops after this many objects.
@@ -46,13 +33,16 @@ pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadErro
 
     let clusters =
         KeyPrefix::resource("", "quilt.sh", "clusters").map_err(|error| ReadError::Storage(error.to_string()))?;
-    let complete = visit_records(view, &clusters, |cluster, _| {
+    let complete = visit_records(view, &clusters, |cluster| {
         for (count, (group, resource, _)) in counts.iter_mut().zip(&kinds) {
             ranges += 1;
             let Ok(prefix) = KeyPrefix::resource(cluster.parts().name, group, resource) else { continue };
-            let counted = visit_records(view, &prefix, |key, record| {
+            let counted = visit_records(view, &prefix, |key| {
                 objects += 1;
-                *count += usize::from(expects_effect(key, record));
+
+                // Built-in objects do not count, since no user expects an effect from them.
+                let parts = key.parts();
+                *count += usize::from(!is_cluster_object(parts.group, parts.resource, parts.name));
                 Ok(objects < OBJECTS_MAX)
             });
 
@@ -77,29 +67,17 @@ pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadErro
     Ok(Inactive { kinds: kinds.collect(), complete })
 }
 
-/// Whether a user would expect this object to have an effect. Built-in objects do not count, and a Namespace counts
-/// only if it has Pod Security labels.
-fn expects_effect(key: &Key, record: &Record) -> bool {
-    let parts = key.parts();
-    if parts.resource != "namespaces" {
-        return !is_cluster_object(parts.group, parts.resource, parts.name);
-    }
-
-    let namespace: Value = serde_json::from_slice(&record.value).unwrap_or_default();
-    Policy::read(|label| field::text(&namespace, &["metadata", "labels", label])).has_effect()
-}
-
 /// Visits records until `visit` returns false. Returns whether it has visited all.
 fn visit_records(
     view: &View,
     prefix: &KeyPrefix,
-    mut visit: impl FnMut(&Key, &Record) -> Result<bool, ReadError>,
+    mut visit: impl FnMut(&Key) -> Result<bool, ReadError>,
 ) -> Result<bool, ReadError> {
     let mut after: Option<Key> = None;
     loop {
         let page = view.scan(prefix, after.as_ref(), PAGE)?;
-        for (key, record) in &page.records {
-            if !visit(key, record)? {
+        for (key, _) in &page.records {
+            if !visit(key)? {
                 return Ok(false);
             }
         }
@@ -115,7 +93,7 @@ mod tests {
     use std::time::Duration;
 
     use quilt_proto::{Op, ReplicaId, Txn};
-    use quilt_raft::{Consistency, Options, Parts};
+    use quilt_raft::Consistency;
     use serde_json::json;
 
     use super::*;
@@ -169,56 +147,6 @@ mod tests {
             inactive.describe()[1],
             "stored without effect: 1 PriorityLevelConfiguration, not supported by this release"
         );
-        replica.shutdown().await;
-    }
-
-    /// Before the feature level rises, the count includes APIServices, with the level at which they become active.
-    /// After that it does not.
-    #[tokio::test]
-    async fn kinds_are_announced_before_their_feature_level() {
-        let kind = json!({"kind": "APIService", "group": "apiregistration.k8s.io", "objects": 1,
-            "active_from_level": 2});
-        for (feature_level, expected) in [(1, json!([kind])), (2, json!([]))] {
-            let options = Options { feature_level, ..Options::new(ReplicaId(1), "memory") };
-            let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
-            let members = [(ReplicaId(1), String::new())];
-            replica.admin().initialize(members.into()).await.expect("it has no data");
-
-            let service = Key::new("a", "apiregistration.k8s.io", "apiservices", "", "v1.a.b").expect("valid");
-            let cluster = Key::new("", "quilt.sh", "clusters", "", "a").expect("valid");
-            for key in [cluster, service] {
-                replica.propose(Txn::new(vec![], vec![Op::put(&key, "{}")]), DEADLINE).await.expect("applied");
-            }
-            if feature_level > 1 {
-                let active = replica.activation(Feature::Aggregation);
-                tokio::time::timeout(DEADLINE, active).await.expect("the only member supports it");
-            }
-
-            let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
-            assert_eq!(json!(count(&replica, &view).expect("counted"))["kinds"], expected);
-            replica.shutdown().await;
-        }
-    }
-
-    /// Only labels that will have an effect count. An invalid level in `enforce` has one.
-    #[tokio::test]
-    async fn pod_security_labels_are_announced_before_their_feature_level() {
-        let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
-        let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
-        replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
-
-        let cluster = Op::put(&Key::new("", "quilt.sh", "clusters", "", "a").expect("valid"), "{}");
-        let namespaces = ["privileged", "baseline", "nonsense"].map(|level| {
-            let namespace = json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": level}}});
-            Op::put(&Key::new("a", "", "namespaces", "", level).expect("valid"), namespace.to_string())
-        });
-        for ops in [vec![cluster], namespaces.to_vec()] {
-            replica.propose(Txn::new(vec![], ops), DEADLINE).await.expect("applied");
-        }
-
-        let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
-        let expected = "stored without effect: 2 Namespace with Pod Security labels, active from feature level 2";
-        assert_eq!(count(&replica, &view).expect("counted").describe(), [expected]);
         replica.shutdown().await;
     }
 }

@@ -17,7 +17,7 @@ use quilt_kube_api::authn::Digest;
 use quilt_kube_api::authn::credential::bearer;
 use quilt_kube_api::control_plane::{Export, RootKeyRecord, Roster, RosterError};
 use quilt_kube_api::seal;
-use quilt_raft::{Consistency, Feature};
+use quilt_raft::Consistency;
 
 use super::body::{AdminBody, receive};
 use super::refusal::Refusal;
@@ -44,7 +44,6 @@ pub(super) async fn create_key(
 ) -> Created<CreatedAdminKey> {
     check_name(&new.name)?;
     check_ttl("ttl_secs", new.ttl_secs, KEY_TTL_SECS_MAX.unsigned_abs())?;
-    require_feature(&operator, Feature::AdminKeys).await?;
 
     let created = operator.roster.create_admin_key(&operator.presented_keys(&headers), &new).await?;
     tracing::info!(id = created.id, name = created.name, role = %created.role, "created an admin key");
@@ -58,7 +57,6 @@ pub(super) async fn revoke_key(
 ) -> Result<Json<Success>, Refusal> {
     operator.admin(&headers).await?;
 
-    require_feature(&operator, Feature::AdminKeys).await?;
     operator.roster.revoke_admin_key(&operator.presented_keys(&headers), &id).await?;
     tracing::info!(id, "revoked an admin key or a login token");
     Ok(Json(SUCCESS))
@@ -71,7 +69,6 @@ pub(super) async fn create_login_token(
 ) -> Created<LoginToken> {
     check_ttl("ttl_secs", ttl_secs, LOGIN_TTL_SECS_MAX)?;
     check_ttl("key_ttl_secs", key_ttl_secs, KEY_TTL_SECS_MAX.unsigned_abs())?;
-    require_feature(&operator, Feature::AdminKeys).await?;
 
     let sender = operator.presented_keys(&headers);
     let ttl_secs = ttl_secs.unwrap_or(LOGIN_TTL_SECS);
@@ -135,9 +132,7 @@ pub(super) async fn confirm_export(
     State(operator): State<Operator>,
     AdminBody(SavedRootKey { fingerprint }): AdminBody<SavedRootKey>,
 ) -> Result<Json<Success>, Refusal> {
-    if operator.api.store.has_feature(Feature::RootKeyRotation).await {
-        operator.roster.store_fingerprint(&operator.api.options.root_key).await?;
-    }
+    operator.roster.store_fingerprint(&operator.api.options.root_key).await?;
 
     let confirm = |record: &mut RootKeyRecord| {
         if record.fingerprint == fingerprint {
@@ -158,7 +153,6 @@ pub(super) async fn rotate_root_key(
     headers: HeaderMap,
 ) -> Result<(StatusCode, Json<RootKeyStatus>), Refusal> {
     operator.admin(&headers).await?;
-    require_feature(&operator, Feature::RootKeyRotation).await?;
     operator.roster.store_fingerprint(&operator.api.options.root_key).await?;
 
     let requested_at = operator.api.replica.wall_ms() / 1000;
@@ -169,15 +163,6 @@ pub(super) async fn rotate_root_key(
     };
     let record = operator.roster.change_root_key(begin).await?.ok_or_else(Refusal::no_authorities)?;
     Ok((StatusCode::ACCEPTED, Json(describe_root_key(&operator, Some(record)))))
-}
-
-async fn require_feature(operator: &Operator, feature: Feature) -> Result<(), Refusal> {
-    if operator.api.store.has_feature(feature).await {
-        return Ok(());
-    }
-
-    let hint = "finish the upgrade; quiltd status shows which replica holds the level back";
-    Err(Refusal::conflict(format!("keys cannot be changed below feature level {}", feature.level()), hint))
 }
 
 fn check_name(name: &str) -> Result<(), Refusal> {

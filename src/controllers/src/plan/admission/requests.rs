@@ -333,7 +333,7 @@ impl Requests<'_> {
                 pod_checks: true,
                 service_account_tokens: true,
                 toleration_secs: Some(view.settings.pod_toleration_secs),
-                pod_security_floor: view.settings.pod_security_floor,
+                pod_security_floor: Some(view.settings.pod_security_floor),
                 rules: view.settings.rules,
             },
             reviews,

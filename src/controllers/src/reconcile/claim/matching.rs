@@ -62,7 +62,7 @@ pub(super) fn find_best_volume(
     let mut best = None;
     for object in view.cluster.resource("", "persistentvolumes", "") {
         let Facts::Volume(facts) = &object.facts else { continue };
-        let is_reserved = view.settings.storage_protocol && facts.claim.as_ref() == Some(&claim.key);
+        let is_reserved = facts.claim.as_ref() == Some(&claim.key);
         if !facts.claim_uid.is_empty() && !is_reserved {
             continue;
         }

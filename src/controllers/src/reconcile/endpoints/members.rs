@@ -50,8 +50,8 @@ struct Settled {
 }
 
 pub(super) struct Members {
-    /// The revision of the Service, and whether slices have zones.
-    made_for: (Revision, bool),
+    /// The revision of the Service.
+    made_for: Revision,
     selector: LabelSelector,
     /// Pods that may have changed since the last reconcile.
     changed: BTreeSet<Key>,
@@ -87,7 +87,7 @@ impl Members {
         service: &Loaded<kind::Service>,
         selector: LabelSelector,
     ) -> Result<Box<Self>, LoadError> {
-        let made_for = (service.revision, view.settings.upstream_objects);
+        let made_for = service.revision;
         let mut members = kept.filter(|kept| kept.made_for == made_for).unwrap_or_else(|| {
             let pods = view.cluster.pods_matching(service.key.parts().namespace, &selector);
             Box::new(Self {
@@ -98,7 +98,7 @@ impl Members {
                 loose: BTreeSet::new(),
                 settled: BTreeMap::new(),
                 addresses: Addresses::new(service),
-                zones: (view.settings.upstream_objects && requests_zone_hints(&service.value)).then(ZoneShares::new),
+                zones: requests_zone_hints(&service.value).then(ZoneShares::new),
                 port_lists: BTreeSet::new(),
             })
         });
@@ -281,7 +281,7 @@ impl<'a> MemberReader<'a> {
         };
 
         let node = view.cluster.node(&facts.node);
-        let zone = if view.settings.upstream_objects { node.map(|node| tally::zone(node).into()) } else { None };
+        let zone = node.map(|node| tally::zone(node).into());
         let serving = view.is_ready(pod);
         let terminating = pod.deletion.is_some();
 

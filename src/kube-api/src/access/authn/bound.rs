@@ -10,7 +10,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quilt_proto::{Compare, Revision};
-use quilt_raft::{Feature, ReadError, Replica, View};
+use quilt_raft::{ReadError, Replica, View};
 use quilt_values::field;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -123,12 +123,10 @@ pub(super) fn guards(
 }
 
 impl Identity {
-    /// Returns the bound for the credentials that this identity creates. Returns `None` while the control plane has a
-    /// replica of an earlier release, which would ignore the bound.
+    /// Returns the bound for the credentials that this identity creates.
     #[must_use]
-    pub fn inherited_bound(&self, replica: &Replica) -> Option<&Bound> {
-        let bound = self.bound.as_deref()?;
-        replica.is_active(Feature::BoundCredentials).then_some(bound)
+    pub fn inherited_bound(&self) -> Option<&Bound> {
+        self.bound.as_deref()
     }
 }
 

@@ -31,7 +31,7 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use quilt_raft::{Feature, Replica};
+use quilt_raft::Replica;
 use quilt_shares::{Pool, PoolSpec, Size, Unit};
 
 pub use self::change::{ChangeError, change};
@@ -110,20 +110,11 @@ impl Limits {
             let owner = self.owners.find_tenant(cluster, || self.replica.own_view());
             owner.is_some_and(|tenant| self.limit_of(&tenant).is_some())
         };
-        self.in_force().is_some() || self.are_tenants_limited() && cluster.is_none_or(has_limit)
-    }
-
-    /// Whether tenants have limits as a whole, and Leases and heartbeats are free only while they are small. Release
-    /// 0.2.0 accepts any number of Leases and heartbeats.
-    pub fn are_tenants_limited(&self) -> bool {
-        self.replica.is_active(Feature::TenantBudgets)
+        self.in_force().is_some() || cluster.is_none_or(has_limit)
     }
 
     /// Returns the limit of a tenant as a whole. It does not depend on the settings, which are about users.
     fn limit_of(&self, tenant: &Arc<str>) -> Option<Limit> {
-        if !self.are_tenants_limited() {
-            return None;
-        }
         self.owners.limit(tenant, || self.replica.own_view())
     }
 

@@ -16,7 +16,7 @@ use futures::stream::FuturesUnordered;
 use quilt_api_types::restore::{Action, State};
 use quilt_objects::admission::dynamic;
 use quilt_proto::{Compare, Key, Op, Revision, Txn};
-use quilt_raft::{Consistency, Feature, TXN_OPS_MAX, View};
+use quilt_raft::{Consistency, TXN_OPS_MAX, View};
 use quilt_values::field;
 use tokio::time::Instant;
 
@@ -46,7 +46,6 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     let replica = &writer.store.replica;
 
     let lead = |_| async move {
-        replica.activation(Feature::Restores).await;
         Box::pin(Finisher::default().finish_restores(writer)).await;
     };
     replica.while_leading(stop, lead).await;

@@ -34,7 +34,6 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::{Method, Response, StatusCode};
 use quilt_api_types::restore::{Action, Counts, Restore, RestoreRequest, State};
-use quilt_raft::Feature;
 use quilt_values::status::{Reason, Status};
 use serde_json::json;
 
@@ -92,9 +91,6 @@ async fn restore(mut request: ClusterRequest, body: Body, permit: &Permit) -> Re
     let (view, caller) = request.authorized_view(ReadAt::Latest).await?;
     let api = Arc::clone(&request.api);
     let audit_event = request.credentials.audit_event().clone();
-    if !api.store.has_feature(Feature::Restores).await {
-        return Err(conflict("a restore needs feature level 2: upgrade all replicas first"));
-    }
 
     // A caller who sends objects chooses their uids, which no other write allows. So it needs a permission of its own.
     let sending = Attributes::path("post", "/quilt/restore");

@@ -17,7 +17,7 @@ use crate::outbound::aggregation::ApiService;
 
 fn services(documents: &ClusterDocuments<'_>) -> Result<Vec<ApiService>, Problem> {
     let request = documents.request;
-    let mut all = ApiService::all(&request.api.replica, &documents.kinds.view, request.cluster.id.as_str())?;
+    let mut all = ApiService::all(&documents.kinds.view, request.cluster.id.as_str())?;
     all.retain(ApiService::gets_requests);
     Ok(all)
 }

@@ -8,7 +8,6 @@ use http::{Response, StatusCode};
 use quilt_objects::admission::review::Operation;
 use quilt_objects::kinds::Target;
 use quilt_objects::kinds::registry::registry;
-use quilt_raft::Feature;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::node_rules::copy_topology_labels;
 use quilt_values::status::Status;
@@ -52,9 +51,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let node = field::text_or_empty(&binding, &["target", "name"]).to_owned();
 
     let mut errors = Vec::new();
-    if let Some(kind) = field::text(&binding, &["target", "kind"]).filter(|kind| *kind != "Node")
-        && request.api.replica.is_active(Feature::UpstreamRules)
-    {
+    if let Some(kind) = field::text(&binding, &["target", "kind"]).filter(|kind| *kind != "Node") {
         errors.push(FieldError::not_supported(&Path::new("target.kind"), &kind.into(), &["Node", "<empty>"]));
     }
     if node.is_empty() {

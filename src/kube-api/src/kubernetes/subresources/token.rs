@@ -61,7 +61,6 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     }
 
     let bound_to = field::get(&review, &["spec", "boundObjectRef"]).cloned();
-    request.api.store.wait_for_first_level().await;
 
     let plan = |view: &View, bound: Option<&Bound>| {
         let cluster = request.cluster.id.as_str();
@@ -86,7 +85,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let issued = request
         .write(request.query.dry_run()?, |write, view| {
             node_restriction::check_token(write, view, bound_to.as_ref())?;
-            plan(view, write.identity.inherited_bound(&request.api.replica))
+            plan(view, write.identity.inherited_bound())
         })
         .await?;
 

@@ -9,7 +9,6 @@ use http::{Response, StatusCode};
 use quilt_objects::apply::{self, Force, patch};
 use quilt_objects::codec::decode::{self, Decoded, FieldValidation};
 use quilt_objects::kinds::{Origin, Target};
-use quilt_raft::Feature;
 use quilt_values::document::{self, DecodeError, FieldWarning};
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
@@ -132,9 +131,7 @@ fn decode_applied(request: &KubeRequest, bytes: &[u8]) -> Result<Decoded, Proble
     }
 
     let document = document::yaml(bytes)?;
-    if request.api.replica.is_active(Feature::UpstreamRules) {
-        refuse_undeclared(request, &document.value)?;
-    }
+    refuse_undeclared(request, &document.value)?;
     Ok(apply::decode(&*request.kind, document, validation)?)
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use quilt_objects::apply;
 use quilt_objects::rules::unsupported;
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use quilt_values::document::FieldWarning;
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
@@ -51,8 +51,7 @@ pub(crate) async fn update(request: &KubeRequest, bytes: Bytes, part: Part) -> R
 
 fn require_version(request: &KubeRequest, object: &Value) -> Result<(), Problem> {
     let has_version = !matches!(field::text_or_empty(object, &["metadata", "resourceVersion"]), "" | "0");
-    if has_version || !strategy::needs_version(&request.kind) || !request.api.replica.is_active(Feature::UpstreamRules)
-    {
+    if has_version || !strategy::needs_version(&request.kind) {
         return Ok(());
     }
 

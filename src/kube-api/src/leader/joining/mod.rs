@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quilt_objects::rules::system_objects::CLUSTER_INFO;
 use quilt_proto::{Compare, KeyPrefix, Revision};
-use quilt_raft::{Consistency, Feature, View};
+use quilt_raft::{Consistency, View};
 use quilt_values::timestamp::Timestamp;
 use serde_json::json;
 use tokio::time::Instant;
@@ -114,7 +114,7 @@ impl LastChecks {
         let now = Timestamp(writer.store.replica.wall_ms());
         let is_due = self.expiration.is_some_and(|at| at <= now)
             || [SECRETS, CONFIG_MAPS].iter().any(|kind| has_changed(view, kind.prefix(&cluster.id), self.tokens));
-        if !is_due || !writer.store.replica.is_active(Feature::ClusterInfo) {
+        if !is_due {
             return Ok(());
         }
 
@@ -153,7 +153,7 @@ impl LastChecks {
         let is_due = self.subnets.is_none_or(|(revision, at)| {
             at.elapsed() >= SUBNETS_INTERVAL && has_changed(view, Subnets::prefix(&cluster.id), Some(revision))
         });
-        if is_due && writer.store.replica.is_active(Feature::KubeletSubnets) {
+        if is_due {
             subnets::release_unused(writer, view, cluster).await?;
             subnets::assign_missing(writer, view, cluster).await?;
             self.subnets = Some((view.revision(), Instant::now()));

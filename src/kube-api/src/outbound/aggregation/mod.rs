@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use quilt_objects::rules::custom::ca_bundle;
 use quilt_objects::views::api_services::{Extension, METRICS};
 use quilt_proto::Key;
-use quilt_raft::{Feature, ReadError, Replica, View};
+use quilt_raft::{ReadError, View};
 use quilt_values::{condition, field};
 use serde_json::Value;
 
@@ -46,13 +46,13 @@ pub(crate) struct ApiService {
 
 /// Whether an APIService can serve this group and version. Built-in groups cannot be replaced, except for the metrics,
 /// because the control plane needs them.
-pub(crate) fn is_open(replica: &Replica, group: &str, version: &str) -> bool {
-    (group == METRICS || !is_built_in(group, version)) && replica.is_active(Feature::Aggregation)
+pub(crate) fn is_open(group: &str, version: &str) -> bool {
+    group == METRICS || !is_built_in(group, version)
 }
 
 impl ApiService {
     /// Parses an APIService. Returns `None` unless it names a Service and can serve its group and version.
-    fn from_stored(replica: &Replica, cluster: &str, stored: StoredObject) -> Option<Self> {
+    fn from_stored(cluster: &str, stored: StoredObject) -> Option<Self> {
         let spec = field::get(&stored.value, &["spec"])?;
         let service = field::get(spec, &["service"]).filter(|service| service.is_object())?;
         let text = |field| field::text_or_empty(service, &[field]).to_owned();
@@ -61,26 +61,20 @@ impl ApiService {
 
         let extension = Extension::of(spec);
         let Extension { group, version, .. } = &extension;
-        let is_served = stored.name() == format!("{version}.{group}") && is_open(replica, group, version);
+        let is_served = stored.name() == format!("{version}.{group}") && is_open(group, version);
         is_served.then(|| Self { cluster: cluster.to_owned(), stored, extension, service })
     }
 
     /// Returns the APIService that gets the requests for a group and version.
-    pub(crate) fn find(
-        replica: &Replica,
-        view: &View,
-        cluster: &str,
-        group: &str,
-        version: &str,
-    ) -> Result<Option<Self>, ReadError> {
+    pub(crate) fn find(view: &View, cluster: &str, group: &str, version: &str) -> Result<Option<Self>, ReadError> {
         let stored = API_SERVICES.get(view, cluster, "", &format!("{version}.{group}"))?;
-        let found = stored.and_then(|stored| Self::from_stored(replica, cluster, stored));
+        let found = stored.and_then(|stored| Self::from_stored(cluster, stored));
         Ok(found.filter(|found| found.extension.group == group && found.gets_requests()))
     }
 
-    pub(crate) fn all(replica: &Replica, view: &View, cluster: &str) -> Result<Vec<Self>, ReadError> {
+    pub(crate) fn all(view: &View, cluster: &str) -> Result<Vec<Self>, ReadError> {
         let stored = API_SERVICES.list(view, cluster, |record| contains(&record.value, b"\"service\":{"))?;
-        Ok(stored.into_iter().filter_map(|stored| Self::from_stored(replica, cluster, stored)).collect())
+        Ok(stored.into_iter().filter_map(|stored| Self::from_stored(cluster, stored)).collect())
     }
 
     pub(crate) fn is_available(&self) -> bool {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use quilt_objects::admission::dynamic::{Configuration, GROUP};
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Record, Revision};
-use quilt_raft::{Feature, ReadError, View};
+use quilt_raft::{ReadError, View};
 use quilt_values::well_known::INTERNAL_GROUP;
 
 use crate::store;
@@ -62,10 +62,6 @@ pub(super) fn read(
     view: &View,
     cluster: &str,
 ) -> Result<Option<(Arc<Configuration>, Compare)>, ReadError> {
-    if !writer.store.replica.is_active(Feature::AdmissionWebhooks) {
-        return Ok(None);
-    }
-
     writer.configured.update(&view.at(view.revision())?, cluster, |index| {
         if index.guard.is_none() {
             index.guard = marker_key(cluster).map(|key| Compare::absent(&key));

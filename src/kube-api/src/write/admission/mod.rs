@@ -28,7 +28,7 @@ use quilt_objects::kinds::Kind;
 use quilt_objects::rules::hooks::default_service_account;
 use quilt_objects::rules::validate::Rules;
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Record, Revision};
-use quilt_raft::{Feature, Limit, View};
+use quilt_raft::{Limit, View};
 use quilt_values::field;
 use quilt_values::status::Status;
 use serde_json::Value;
@@ -83,7 +83,7 @@ pub(super) fn plan(
             pod_checks: true,
             service_account_tokens: true,
             toleration_secs: Some(write.cluster.toleration_secs().into()),
-            pod_security_floor: replica.is_active(Feature::PodSecurity).then(|| pod_security_floor(write.cluster)),
+            pod_security_floor: Some(pod_security_floor(write.cluster)),
             rules: if is_own { Rules::LEVEL_1 } else { Rules::at(replica.feature_level()) },
         },
         reviews: scrutiny.reviews.as_deref().unwrap_or(&unreviewed),
@@ -127,16 +127,9 @@ pub(super) fn plan(
 
     // The object is itself an admission webhook configuration, a policy or a policy's binding.
     if write.kind.group == dynamic::GROUP {
-        if replica.is_active(Feature::AdmissionWebhooks) {
-            compares.extend(parameters::check_access(write, view, request.old, &object)?);
-            if let Some(marker) = configured::mark_change(&write.cluster.id) {
-                ops.push(marker);
-            }
-        } else {
-            write.attempts.warn(
-                Topic::NoEffect,
-                format!("{} has no effect here until all replicas are upgraded", write.kind.kind),
-            );
+        compares.extend(parameters::check_access(write, view, request.old, &object)?);
+        if let Some(marker) = configured::mark_change(&write.cluster.id) {
+            ops.push(marker);
         }
     }
 

@@ -9,7 +9,7 @@ mod signing_request;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quilt_proto::Compare;
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::{condition, field};
 use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose, SanType};
@@ -80,7 +80,7 @@ fn admit_new_request(write: &ObjectWrite<'_>, view: &View, request: &mut Value) 
     let Some(signer) = own_signer(write, request) else { return Ok(Claims::default()) };
     signer
         .check_groups(&parsed)
-        .and_then(|()| check_reserved_names(write, &parsed))
+        .and_then(|()| check_reserved_names(&parsed))
         .map_err(|why| Problem::forbidden(write.kind, &name, &why))?;
 
     let Some((message, permission)) = automatic_approval(write, view, signer, &parsed, request)? else {
@@ -142,7 +142,7 @@ fn sign(
     request: &mut Value,
 ) -> Result<Claims, Problem> {
     let usages: Vec<&str> = field::items(request, &["spec", "usages"]).iter().filter_map(Value::as_str).collect();
-    let checked = signer.check(parsed, &usages).and_then(|()| check_reserved_names(write, parsed));
+    let checked = signer.check(parsed, &usages).and_then(|()| check_reserved_names(parsed));
     let public_key = parsed.public_key.as_ref().ok_or("the key or the signature of the request is not supported");
     let public_key = match checked.and_then(|()| public_key.map_err(str::to_owned)) {
         Ok(public_key) => public_key,
@@ -165,7 +165,7 @@ fn sign(
     // grants no access.
     let is_joining = signer == Signer::KubeletClient
         && field::text_or_empty(request, &["spec", "username"]).starts_with(bootstrap_token::USER_PREFIX);
-    let bound = write.identity.inherited_bound(&write.store().replica);
+    let bound = write.identity.inherited_bound();
     let is_exempt = is_joining || signer == Signer::KubeletServing;
     let bound = if is_exempt { None } else { bound };
     let secs_left = bound.map_or(CERTIFICATE_SECS_MAX, |bound| bound.expires_at.saturating_sub(now_secs));
@@ -195,11 +195,9 @@ fn sign(
 
 /// Refuses a user or group that begins with `quilt:`. In role bindings and in the audit log, such names stand for keys,
 /// tenants and agents.
-fn check_reserved_names(write: &ObjectWrite<'_>, parsed: &SigningRequest) -> Result<(), String> {
+fn check_reserved_names(parsed: &SigningRequest) -> Result<(), String> {
     let reserved = parsed.groups.iter().chain([&parsed.user]).find(|name| name.starts_with(OWN_PREFIX));
-    if let Some(name) = reserved
-        && write.store().replica.is_active(Feature::BoundCredentials)
-    {
+    if let Some(name) = reserved {
         return Err(format!("{name:?} is reserved: no user or group may begin with {OWN_PREFIX}"));
     }
     Ok(())

@@ -4,7 +4,7 @@
 //! trusted for this, because clients can write them.
 
 use quilt_proto::{Key, Op};
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use quilt_values::field;
 use serde_json::{Map, Value, json};
 
@@ -34,9 +34,8 @@ pub(super) fn admit(write: &ObjectWrite<'_>, view: &View, old: Option<&Value>, n
     let Some(node) = node_of(write.identity) else { return Ok(Claims::default()) };
     let before = old.map(custom_labels).unwrap_or_default();
     let after = custom_labels(new);
-    let is_checked = before != after && write.store().replica.is_active(Feature::NodeLabelRestriction);
 
-    if !is_checked {
+    if before == after {
         return Ok(Claims::default());
     }
     let Some(key) = record_key(&write.cluster.id, new) else { return Ok(Claims::default()) };

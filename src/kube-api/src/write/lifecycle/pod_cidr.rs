@@ -6,7 +6,7 @@
 
 use quilt_objects::admission::warning::Topic;
 use quilt_proto::{Compare, Key, Op};
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::well_known::AGENT;
@@ -70,20 +70,18 @@ pub(super) fn admit(
         return Ok(Claims::default());
     }
 
-    let why = match node_of(write.identity) {
-        Some(node) => format!("node {node:?} is not allowed to set spec.podCIDR"),
-        None if write.store().replica.is_active(Feature::KubeletSubnets) => {
-            if is_foreign(write.cluster, named_subnet(new).unwrap_or_default())?
-                && agent_networks::count(write.store(), view, &write.cluster.id)?.0 > 0
-            {
-                let range = &write.cluster.pod_cidr;
-                write.attempts.warn(Topic::Other, format!("spec.podCIDR: nodes of agents reach only Pods in {range}"));
-            }
-            return Ok(Claims::default());
-        }
-        None => "spec.podCIDR cannot be set while a replica of an earlier release is a member".to_owned(),
-    };
-    Err(Problem::forbidden(write.kind, field::text_or_empty(new, &["metadata", "name"]), &why))
+    if let Some(node) = node_of(write.identity) {
+        let why = format!("node {node:?} is not allowed to set spec.podCIDR");
+        return Err(Problem::forbidden(write.kind, field::text_or_empty(new, &["metadata", "name"]), &why));
+    }
+
+    if is_foreign(write.cluster, named_subnet(new).unwrap_or_default())?
+        && agent_networks::count(write.store(), view, &write.cluster.id)?.0 > 0
+    {
+        let range = &write.cluster.pod_cidr;
+        write.attempts.warn(Topic::Other, format!("spec.podCIDR: nodes of agents reach only Pods in {range}"));
+    }
+    Ok(Claims::default())
 }
 
 /// Gives a Node without a subnet the one that it asks for, or else a free one. If none is free, the Node stays without.
@@ -93,10 +91,7 @@ pub(super) fn allocate(
     node: &mut Value,
 ) -> Result<Claims, Problem> {
     let AllocationContext { writer, view, cluster, .. } = *context;
-    if old.and_then(named_subnet).is_some()
-        || is_agent_node(node)
-        || !writer.store.replica.is_active(Feature::KubeletSubnets)
-    {
+    if old.and_then(named_subnet).is_some() || is_agent_node(node) {
         return Ok(Claims::default());
     }
 

@@ -1,7 +1,7 @@
 //! The rules for PriorityClasses: only one can be the default, and the two system classes cannot be deleted.
 
 use quilt_objects::admission::priority::Class;
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use quilt_values::field;
 use serde_json::Value;
 
@@ -18,7 +18,6 @@ pub(super) fn allocate(
     if let (Some(deleted), None) = (old, &new)
         && let name @ ("system-node-critical" | "system-cluster-critical") =
             field::text_or_empty(deleted, &["metadata", "name"])
-        && context.writer.store.replica.is_active(Feature::UpstreamRules)
     {
         let why = "this is a system priority class and cannot be deleted";
         return Err(Problem::forbidden(PRIORITY_CLASSES.kind(), name, why));

@@ -41,7 +41,7 @@ pub(super) fn admit(
     old: Option<&Value>,
     new: &mut Value,
 ) -> Result<Claims, Problem> {
-    let Some(inherited) = write.identity.inherited_bound(&write.store().replica) else { return Ok(Claims::default()) };
+    let Some(inherited) = write.identity.inherited_bound() else { return Ok(Claims::default()) };
 
     let old = old.unwrap_or(&Value::Null);
     let differs = |key: &&str| field::get(old, &["data", key]) != field::get(new, &["data", key]);

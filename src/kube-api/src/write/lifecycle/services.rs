@@ -10,7 +10,6 @@ use std::net::Ipv4Addr;
 
 use quilt_objects::rules::system_objects::{addresses, dns_address};
 use quilt_proto::{Compare, Key, KeyPrefix, Op};
-use quilt_raft::Feature;
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::status::{Resource, Status};
@@ -229,11 +228,7 @@ fn fill_cluster_ip(
 /// unchanged.
 fn list_additional_ranges(context: &AllocationContext<'_>) -> Result<Vec<(Ipv4Block, Compare)>, Problem> {
     let (group, resource) = addresses::SERVICE_CIDRS;
-    let prefix = if has_address_objects(context) {
-        KeyPrefix::resource(&context.cluster.id, group, resource).ok()
-    } else {
-        None
-    };
+    let prefix = KeyPrefix::resource(&context.cluster.id, group, resource).ok();
 
     let mut ranges = Vec::new();
     for object in list(context.view, prefix, |_| true)?.iter().filter(|object| !object.is_terminating()) {
@@ -246,14 +241,9 @@ fn list_additional_ranges(context: &AllocationContext<'_>) -> Result<Vec<(Ipv4Bl
     Ok(ranges)
 }
 
-/// Whether all replicas know ServiceCIDR and IPAddress objects.
-fn has_address_objects(context: &AllocationContext<'_>) -> bool {
-    context.writer.store.replica.is_active(Feature::UpstreamObjects)
-}
-
 /// Returns the key of the IPAddress object, if the claim is a cluster IP.
 fn address_key(context: &AllocationContext<'_>, pool: &str, name: &str) -> Option<Key> {
-    if pool != CLUSTER_IPS || !has_address_objects(context) {
+    if pool != CLUSTER_IPS {
         return None;
     }
 
@@ -320,9 +310,7 @@ fn set_cluster_ip(service: &mut Value, ip: &str) {
 
 /// Whether a controller gives load balancers the addresses of nodes.
 fn nodes_carry_load_balancers(context: &AllocationContext<'_>) -> Result<bool, Problem> {
-    let store = &context.writer.store;
-    Ok(store.replica.is_active(Feature::NodeLoadBalancers)
-        && agent_networks::count(store, context.view, &context.cluster.id)?.0 > 0)
+    Ok(agent_networks::count(&context.writer.store, context.view, &context.cluster.id)?.0 > 0)
 }
 
 /// Checks the node ports that the Service names, and picks the missing ones. Adds all of them to `taken`.

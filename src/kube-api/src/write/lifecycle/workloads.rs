@@ -3,7 +3,7 @@
 //! An annotation records when its spec last changed. Its status lists one *slot* for each replica, so a spec is refused
 //! if the object could not be stored with all of its slots.
 
-use quilt_raft::{Feature, VALUE_BYTES_MAX};
+use quilt_raft::VALUE_BYTES_MAX;
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::well_known::UPDATED_AT;
@@ -28,9 +28,7 @@ pub(super) fn allocate(
     new: Option<&mut Value>,
 ) -> Result<Claims, Problem> {
     if let Some(new) = new {
-        if context.writer.store.replica.is_active(Feature::TenantBudgets) {
-            check_room(old, new)?;
-        }
+        check_room(old, new)?;
 
         match old.filter(|old| field::get(old, &["spec"]) == field::get(new, &["spec"])) {
             Some(old) => keep_update_time(new, old),

@@ -36,7 +36,7 @@ async fn grant(plane: &Plane, verbs: &[&str], resources: &[&str]) {
 
 #[tokio::test]
 async fn roles_decide_what_is_read_and_written() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     plane.fill_shop().await;
     let at = plane.revision();
     let maps = format!("{SHOP}/configmaps");
@@ -78,7 +78,7 @@ async fn roles_decide_what_is_read_and_written() {
 
 #[tokio::test]
 async fn rights_do_not_reach_into_an_earlier_namespace_of_the_name() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let secrets = format!("{SHOP}/secrets");
     let create = async |names: &[&str]| {
         plane.post(NAMESPACES, &json!({"metadata": {"name": "shop"}})).await.expect(201);
@@ -125,7 +125,7 @@ async fn rights_do_not_reach_into_an_earlier_namespace_of_the_name() {
 
 #[tokio::test]
 async fn nobody_restores_a_permission_that_they_lost() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     plane.fill_shop().await;
     let name = format!("r{}", plane.revision());
     grant(&plane, &["get"], &["secrets"]).await;
@@ -139,7 +139,7 @@ async fn nobody_restores_a_permission_that_they_lost() {
 
 #[tokio::test]
 async fn only_its_tenant_reaches_a_cluster() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     for (key, status) in [(TENANT, 200), (OTHER, 404), ("qk_unknown", 401)] {
         for request in [Request::get("/clusters/c1/quilt/export"), Request::post("/clusters/c1/quilt/restore")] {
             let body = json!({"at": plane.revision()}).to_string();
@@ -153,7 +153,7 @@ async fn only_its_tenant_reaches_a_cluster() {
 
 #[tokio::test]
 async fn quotas_and_pod_security_apply() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let fixed = |value: &str| json!({"metadata": {"name": "a"}, "immutable": true, "data": {"k": value}});
     for (collection, object) in [(PODS, pod("a")), (CONFIG_MAPS, fixed("old")), (CONFIG_MAPS, config_map("b"))] {
         plane.post(collection, &object).await.expect(201);
@@ -196,9 +196,8 @@ async fn review(request: Request<Incoming>) -> Response<Body> {
 #[tokio::test]
 async fn webhooks_review_every_object() {
     let server = HttpsServer::start(review).await;
-    let source = Plane::restoring().await;
+    let source = Plane::defined().await;
     let plane = server.plane().await;
-    plane.replica.activation(Feature::Restores).await;
 
     source.fill_shop().await;
     let export = source.get("/quilt/export?namespace=shop").await.expect(200);

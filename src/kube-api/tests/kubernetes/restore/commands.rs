@@ -9,6 +9,7 @@ use http::{Method, Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use quilt_proto::{Key, Op, Txn};
+use quilt_raft::Feature;
 
 use super::kinds::{owned_by, smallest};
 use super::*;
@@ -58,7 +59,7 @@ impl Run<'_> {
 impl Plane {
     /// Starts a control plane that has the features for restores and for the undo of commands.
     pub(super) async fn undoing() -> Self {
-        let plane = Self::restoring().await;
+        let plane = Self::defined().await;
         plane.replica.activation(Feature::Commands).await;
         plane
     }

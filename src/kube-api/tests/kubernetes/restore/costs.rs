@@ -123,7 +123,7 @@ async fn large_changes_are_read_in_several_pages() {
 
 #[tokio::test]
 async fn four_tenants_cannot_take_all_places_for_large_restores() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     for name in ["a", "b", "c", "d"] {
         let map = json!({"metadata": {"name": name}, "data": {"k": "x".repeat(900_000)}});
         plane.post(CONFIG_MAPS, &map).await.expect(201);

@@ -24,7 +24,7 @@ pub(super) fn owned_by(mut object: Value, owner: &Value) -> Value {
 
 #[tokio::test]
 async fn every_kind_is_cloned_or_left_out() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let mut missing = std::collections::BTreeSet::new();
     let is_stored = |kind: &&std::sync::Arc<quilt_objects::kinds::Kind>| {
         kind.allows(Verb::Watch) && kind.group == kind.storage_group && kind.version == kind.storage_version
@@ -52,7 +52,7 @@ async fn every_kind_is_cloned_or_left_out() {
 
 #[tokio::test]
 async fn a_service_keeps_its_addresses_unless_they_are_taken() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let path = format!("{SERVICES}/web");
     let before = plane.post(SERVICES, &service("web", "10.96.0.50")).await.expect(201);
     let request = json!({"at": plane.revision(), "resource": "svc", "name": "web"});
@@ -75,7 +75,7 @@ async fn a_service_keeps_its_addresses_unless_they_are_taken() {
 
 #[tokio::test]
 async fn what_had_finished_does_not_run_again() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let jobs = "/apis/batch/v1/namespaces/default/jobs";
     for name in ["done", "late", "open"] {
         plane.post(jobs, &smallest("batch", "jobs", name)).await.expect(201);
@@ -179,7 +179,7 @@ async fn a_claim_gets_back_only_a_volume_that_has_kept_its_data() {
 
 #[tokio::test]
 async fn dependents_follow_their_owner() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let sets = "/apis/apps/v1/namespaces/default/replicasets";
     let web = plane.post(DEPLOYMENTS, &deployment("web", 1)).await.expect(201);
     let set = plane.post(sets, &owned_by(smallest("apps", "replicasets", "web-1"), &web)).await.expect(201);
@@ -208,7 +208,7 @@ async fn dependents_follow_their_owner() {
 
 #[tokio::test]
 async fn a_custom_resource_comes_back_with_its_definition() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     plane.fill_shop().await;
     let database = "/apis/example.com/v1/namespaces/shop/databases/web";
     plane.patch(&format!("{database}/status"), MERGE, &json!({"status": {"replicas": 7}})).await.expect(200);
@@ -235,7 +235,7 @@ async fn a_custom_resource_comes_back_with_its_definition() {
 
 #[tokio::test]
 async fn a_revoked_token_stays_revoked() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let secrets = "/api/v1/namespaces/default/secrets";
     plane.post("/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "a"}})).await.expect(201);
     let token = json!({"type": "kubernetes.io/service-account-token", "metadata": {"name": "t", "annotations": {"kubernetes.io/service-account.name": "a"}}});

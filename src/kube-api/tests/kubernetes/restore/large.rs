@@ -54,7 +54,7 @@ fn pieces(plane: &Plane) -> usize {
 /// The request is dropped after one transaction, then after two, and so on, until the restore has begun.
 #[tokio::test]
 async fn a_restore_that_is_cut_finishes_or_changes_nothing() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let mut request = json!({"objects": objects()});
     let before = plane.objects("").await;
     let id = plane.plan(&request).await.id;
@@ -110,7 +110,7 @@ async fn a_restore_that_is_cut_finishes_or_changes_nothing() {
 /// meanwhile, or by the deletion that it undoes still making progress.
 #[tokio::test]
 async fn others_write_during_a_restore() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     plane.fill_shop().await;
     let web = "/apis/apps/v1/namespaces/shop/deployments/web";
     let claim = json!({"metadata": {"name": "c"},
@@ -158,7 +158,7 @@ async fn others_write_during_a_restore() {
 
 #[tokio::test]
 async fn a_restore_that_could_not_finish_does_not_begin() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     let policy = Op::put(&TenantPolicy::key("default").expect("a key"), r#"{"budget":{"objects":1500}}"#);
     let txn = Txn::new(Vec::new(), vec![policy, Op::put(&enforcement_key().expect("a key"), "{}")]);
     plane.replica.propose(txn, Duration::from_secs(10)).await.expect("stored");
@@ -176,7 +176,7 @@ async fn a_restore_that_could_not_finish_does_not_begin() {
 /// undo that succeeds has not read them, so the size of the rest of the cluster cannot matter.
 #[tokio::test]
 async fn the_undo_of_one_object_reads_neither_pods_nor_other_namespaces() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     plane.fill_shop().await;
     let traps = [("pods", "shop"), ("configmaps", "default")];
     let ops = traps
@@ -195,7 +195,7 @@ async fn the_undo_of_one_object_reads_neither_pods_nor_other_namespaces() {
 
 #[tokio::test]
 async fn only_a_few_large_selections_are_in_memory() {
-    let plane = Plane::restoring().await;
+    let plane = Plane::defined().await;
     for name in ["a", "b", "c", "d"] {
         plane
             .post(CONFIG_MAPS, &json!({"metadata": {"name": name}, "data": {"k": "x".repeat(900_000)}}))

@@ -62,7 +62,7 @@ fn without_identity(mut objects: Objects) -> Objects {
 async fn check(seeds: std::ops::Range<u64>) {
     let mut seen = std::collections::BTreeSet::new();
     for seed in seeds {
-        let plane = Plane::restoring().await;
+        let plane = Plane::defined().await;
         let mut rng = Rng::new(seed);
         let mut points = Vec::new();
         for _ in 0..6 {

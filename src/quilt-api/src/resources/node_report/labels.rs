@@ -19,7 +19,7 @@ use crate::response::refuse::{self, clip};
 pub(crate) enum Reach {
     /// Only the agent's own, and new ones that are not restricted.
     Own,
-    /// All of them. This applies to a new Node, and while a replica of an earlier release is a member.
+    /// All of them. This applies to a new Node.
     All,
 }
 

@@ -129,9 +129,6 @@ pub(crate) async fn create(call: &Call<'_>, keys: Keys<'_>, body: &Map<String, V
 
     let replica = call.replica();
     let is_limited = role.is_some() || cluster.is_some() || ttl_secs.is_some();
-    if is_limited {
-        call.api.store.wait_for_first_level().await;
-    }
 
     let key_id = fresh_id();
     let secret = Secret::generate(SecretKind::ApiKey);

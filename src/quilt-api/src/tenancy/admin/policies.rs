@@ -90,7 +90,6 @@ pub(crate) async fn set_budget(call: &Call<'_>, tenant: &str, body: &Map<String,
         }
     }
 
-    require_feature(call, Feature::TenantBudgets, "a budget").await?;
     if budget.backup_bytes.is_some() {
         require_feature(call, Feature::BackupBudgets, "a budget for backups").await?;
     }
@@ -109,16 +108,12 @@ pub(crate) async fn set_floor(call: &Call<'_>, tenant: &str, body: &Map<String, 
     let floor = PodSecurityLevel::parse(&floor)
         .ok_or_else(|| refuse::unknown_word("floor", PodSecurityLevel::NAMES, &floor))?;
 
-    require_feature(call, Feature::PodSecurity, "a Pod Security floor").await?;
     change(call, tenant, |policy| policy.pod_security_floor = floor).await
 }
 
 pub(crate) async fn enforce(call: &Call<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.operator(view)).await?;
     let Enforcement { enforced } = fields::read(body)?;
-    if enforced {
-        require_feature(call, Feature::TenantBudgets, "a budget").await?;
-    }
 
     let key = enforcement_key().ok_or_else(|| refuse::internal("the key of the setting"))?;
     call.write(|view| {

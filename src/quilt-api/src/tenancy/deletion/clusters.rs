@@ -13,7 +13,7 @@ use quilt_raft::View;
 use serde_json::{Map, Value, json};
 
 use super::kept::{self, KEPT_SECS, Kept, KeptCluster};
-use super::{Deletion, MARKS, commit, keep_since, kept_secs, record_key};
+use super::{Deletion, MARKS, commit, keep_since, record_key};
 use crate::request::call::Call;
 use crate::request::fields::{self, check_length};
 use crate::response::refuse;
@@ -102,7 +102,7 @@ fn find(api: &Api, view: &View, tenant: &str, id: &str) -> Result<Option<Kept<Ke
 
 pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
-    let keep_since = keep_since(call, query).await?;
+    let keep_since = keep_since(call, query)?;
 
     commit(call, |view| {
         let tenant = call.tenant(view)?;
@@ -132,7 +132,6 @@ pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Rep
 
 pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
-    let kept_secs = kept_secs(call).await;
     call.api.budgets.wait_for_count().await;
 
     call.read(|view| {
@@ -145,7 +144,7 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
             let bytes = call.api.budgets.cluster_bytes(&id);
             DeletedCluster { id, name, bytes, deleted_at, kept_until: kept.until }
         });
-        Ok(Reply::ok(&DeletedClusters { clusters: clusters.collect(), kept_secs }))
+        Ok(Reply::ok(&DeletedClusters { clusters: clusters.collect(), kept_secs: KEPT_SECS }))
     })
     .await
 }

@@ -18,7 +18,7 @@ use quilt_kube_api::http::problem::{Envelope, Problem};
 use quilt_kube_api::store::commit::{Change, WritePlan};
 use quilt_kube_api::store::tenant_range;
 use quilt_proto::Key;
-use quilt_raft::{DISK_RESERVE, Feature, View};
+use quilt_raft::{DISK_RESERVE, View};
 
 use crate::request::call::Call;
 use crate::request::query::query_value;
@@ -34,27 +34,11 @@ pub(crate) fn record_key(resource: &str, namespace: &str, name: &str) -> Result<
     tenant_range(resource, namespace, name).ok_or_else(|| refuse::internal(format!("a key of {resource}")))
 }
 
-/// Whether a feature of level 2 is active.
-pub(crate) async fn is_active(call: &Call<'_>, feature: Feature) -> bool {
-    // A new control plane rises from no level to its own in one step. During an upgrade waiting would not help.
-    call.has_feature(Feature::LevelInData).await && call.replica().is_active(feature)
-}
-
-/// Returns how long a cluster or tenant that is deleted now can be undeleted.
-async fn kept_secs(call: &Call<'_>) -> u64 {
-    if is_active(call, Feature::Undelete).await { kept::KEPT_SECS } else { 0 }
-}
-
 /// Returns the time of the deletion in Unix seconds, or `None` if the deletion is for good.
-async fn keep_since(call: &Call<'_>, query: &str) -> Result<Option<u64>, Problem> {
+fn keep_since(call: &Call<'_>, query: &str) -> Result<Option<u64>, Problem> {
     match query_value(query, "now") {
         Some("true") => Ok(None),
-        None | Some("false") => {
-            if kept_secs(call).await == 0 {
-                return Ok(None);
-            }
-            Ok(Some(call.replica().wall_ms() / 1000))
-        }
+        None | Some("false") => Ok(Some(call.replica().wall_ms() / 1000)),
         Some(other) => Err(refuse::invalid("now", "now must be true or false", &["true", "false"], clip(other))),
     }
 }

@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 
 use super::clusters::leave_directory;
 use super::kept::{self, KEPT_SECS, Kept, KeptCluster};
-use super::{Deletion, commit, keep_since, kept_secs, record_key};
+use super::{Deletion, commit, keep_since, record_key};
 use crate::request::call::Call;
 use crate::request::fields::{self, check_length};
 use crate::request::lookup::find_tenant;
@@ -82,7 +82,7 @@ fn remove(view: &View, id: &str, keep_since: Option<u64>, deletion: &mut Deletio
 pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Reply, Problem> {
     // Linearizable, so that the plan has the clusters and keys that were just created through another replica.
     call.read(|view| call.operator(view)).await?;
-    let keep_since = keep_since(call, query).await?;
+    let keep_since = keep_since(call, query)?;
 
     commit(call, |view| {
         let mut deletion = Deletion { compares: call.operator(view)?, ops: Vec::new(), answer: Vec::new() };
@@ -118,7 +118,6 @@ pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Rep
 
 pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
     call.check(|view| call.operator(view)).await?;
-    let kept_secs = kept_secs(call).await;
     call.api.budgets.wait_for_count().await;
 
     call.read(|view| {
@@ -137,7 +136,7 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
             });
         }
 
-        Ok(Reply::ok(&DeletedTenants { tenants, kept_secs }))
+        Ok(Reply::ok(&DeletedTenants { tenants, kept_secs: KEPT_SECS }))
     })
     .await
 }

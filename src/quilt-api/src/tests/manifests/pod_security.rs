@@ -1,8 +1,4 @@
-//! Tests Pod Security admission through the Kubernetes API and through manifests: refusals, warnings, and the feature
-//! level that turns it on.
-
-use quilt_proto::ReplicaId;
-use quilt_raft::{Options, Parts, Replica};
+//! Tests Pod Security admission through the Kubernetes API and through manifests: refusals and warnings.
 
 use super::*;
 
@@ -60,17 +56,4 @@ async fn manifests_get_errors_and_warnings() {
     assert_eq!(codes(&report["errors"]), vec!["FORBIDDEN"]);
     assert_eq!(codes(&report["warnings"]), vec!["ADOPTED", "POD_SECURITY"]);
     assert!(report["errors"][0]["message"].as_str().expect("text").ends_with(HOST_PID), "{report}");
-}
-
-#[tokio::test]
-async fn labels_wait_for_their_feature_level() {
-    let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
-    let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
-    replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
-    let world = World::on(Plane::start_on(replica).await).await;
-
-    for level in ["nonsense", "restricted"] {
-        let report = world.apply_objects(&json!([pod(level), namespace(level)]), json!({})).await;
-        assert_eq!(report["status"], "succeeded", "{report}");
-    }
 }

@@ -18,7 +18,7 @@ use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use quilt_api_types::console::{AuthorizationCode, Provider};
 use quilt_proto::ClusterId;
-use quilt_raft::{Consistency, Feature};
+use quilt_raft::Consistency;
 use tokio::time::Instant;
 
 use super::bootstrap_token;
@@ -167,9 +167,7 @@ impl ExternalLogins {
         };
 
         match reviewed {
-            Some(Identity { user, .. })
-                if user.starts_with(OWN_PREFIX) && store.replica.is_active(Feature::BoundCredentials) =>
-            {
+            Some(Identity { user, .. }) if user.starts_with(OWN_PREFIX) => {
                 Err(format!("the webhook names the user {user:?}, but no user may begin with {OWN_PREFIX}"))
             }
             reviewed => Ok(reviewed),
