@@ -94,9 +94,9 @@ fn machine(home: &Home) -> Machine<quilt_storage::RocksStore> {
 fn two_restores_of_one_backup_reuse_no_revision() {
     let backups = Backups::new();
     let (file, manifest) = &backups.first;
-    let earlier = EpochName::of(NOW, manifest);
-    let later = EpochName::of(NOW + 1_000, manifest);
-    assert_ne!(earlier, EpochName::of(NOW + 1, manifest));
+    let earlier = EpochName::for_backup(NOW, manifest);
+    let later = EpochName::for_backup(NOW + 1_000, manifest);
+    assert_ne!(earlier, EpochName::for_backup(NOW + 1, manifest));
 
     let first = backups.restore(file, "a", 1, earlier).expect("restores");
     assert!(first.revision > Revision::new(manifest.revision), "above the revisions in the backup");
@@ -116,7 +116,7 @@ fn two_restores_of_one_backup_reuse_no_revision() {
 #[test]
 fn an_epoch_belongs_to_one_backup() {
     let backups = Backups::new();
-    let epoch = EpochName::of(NOW, &backups.first.1);
+    let epoch = EpochName::for_backup(NOW, &backups.first.1);
     backups.restore(&backups.first.0, "a", 1, epoch).expect("restores");
 
     let parsed: EpochName = epoch.to_string().parse().expect("as it was printed");
@@ -146,9 +146,9 @@ fn an_epoch_belongs_to_one_backup() {
 fn backups_of_the_same_state_are_equivalent() {
     let backups = Backups::new();
     let (first, second) = Backups::take(backups.dir.path(), 2);
-    assert_eq!(EpochName::of(NOW, &first.1), EpochName::of(NOW, &backups.first.1));
-    assert_eq!(EpochName::of(NOW, &second.1), EpochName::of(NOW, &backups.second.1));
-    assert_ne!(EpochName::of(NOW, &first.1), EpochName::of(NOW, &second.1));
+    assert_eq!(EpochName::for_backup(NOW, &first.1), EpochName::for_backup(NOW, &backups.first.1));
+    assert_eq!(EpochName::for_backup(NOW, &second.1), EpochName::for_backup(NOW, &backups.second.1));
+    assert_ne!(EpochName::for_backup(NOW, &first.1), EpochName::for_backup(NOW, &second.1));
 }
 
 /// A host whose clock is behind the backup's epoch or revision cannot restore it; neither can one whose clock was set
@@ -159,22 +159,22 @@ fn an_epoch_must_be_later_than_the_backup() {
     let refused = |file: &Path, dir: &str, epoch: EpochName| backups.restore(file, dir, 1, epoch).expect_err("refused");
     let (file, manifest) = &backups.first;
     for earlier in [0, manifest.revision - 1, manifest.revision] {
-        let error = refused(file, "a", EpochName::of(earlier, manifest));
+        let error = refused(file, "a", EpochName::for_backup(earlier, manifest));
         assert!(matches!(error, RecoveryError::Clock { epoch, revision: 9, .. } if epoch == earlier), "{error}");
     }
     assert!(!backups.at("a").exists());
 
-    backups.restore(file, "a", 1, EpochName::of(NOW, manifest)).expect("restores");
+    backups.restore(file, "a", 1, EpochName::for_backup(NOW, manifest)).expect("restores");
     let newer = save(&backups.home("a", 1), &backups.at("newer.quilt"));
     assert_eq!(newer.epoch, NOW);
-    let error = refused(&backups.at("newer.quilt"), "b", EpochName::of(NOW, &newer));
+    let error = refused(&backups.at("newer.quilt"), "b", EpochName::for_backup(NOW, &newer));
     assert!(matches!(error, RecoveryError::Clock { of_backup: NOW, .. }), "{error}");
 
-    let error = refused(file, "a", EpochName::of(NOW - 1, manifest));
+    let error = refused(file, "a", EpochName::for_backup(NOW - 1, manifest));
     assert!(matches!(error, RecoveryError::Home(HomeError::OlderEpoch { found: NOW, .. })), "{error}");
-    let error = refused(file, "a", EpochName::of(NOW, manifest));
+    let error = refused(file, "a", EpochName::for_backup(NOW, manifest));
     assert!(matches!(error, RecoveryError::Home(HomeError::AlreadyRestored { epoch: NOW, .. })), "{error}");
-    backups.restore(file, "a", 1, EpochName::of(NOW + 1, manifest)).expect("a later epoch");
+    backups.restore(file, "a", 1, EpochName::for_backup(NOW + 1, manifest)).expect("a later epoch");
 }
 
 /// Only the exact text that a restore has printed is accepted as an epoch.

@@ -192,7 +192,7 @@ impl StoreBuilder<TypeConfig, LogStore, SuiteMachine, (TempDir, Home)> for OnDis
         let dir = tempfile::tempdir().expect("a temporary directory");
         let identity = Identity { cluster: "suite".into(), replica: 1 };
         let home = Home::open(&dir.path().join("data"), identity).expect("a fresh directory opens");
-        let (log, state) = stores(Parts::of(&home));
+        let (log, state) = stores(Parts::from_home(&home));
         Ok(((dir, home), log, state))
     }
 }

@@ -18,7 +18,7 @@ pub struct Parts {
 impl Parts {
     /// The storage in an opened data directory.
     #[must_use]
-    pub fn of(home: &quilt_storage::Home) -> Self {
+    pub fn from_home(home: &quilt_storage::Home) -> Self {
         let log: Arc<dyn LogEngine> = home.log.clone();
         Self { store: Arc::new(home.state.clone()), log, snapshots: Arc::new(home.snapshots.clone()) }
     }

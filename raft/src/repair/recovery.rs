@@ -234,7 +234,7 @@ impl EpochName {
     /// epoch started at its own time in microseconds, so it would have had to write once in every microsecond since.
     /// The number stays below 2^53 until the year 2255.
     #[must_use]
-    pub fn of(number: u64, backup: &Manifest) -> Self {
+    pub fn for_backup(number: u64, backup: &Manifest) -> Self {
         Self { number, backup: fingerprint(backup) }
     }
 }
@@ -279,7 +279,7 @@ impl FromStr for EpochName {
 pub struct NewEpoch<'a> {
     /// The replica that the new data directory is for.
     pub identity: Identity,
-    /// The new epoch, see [`EpochName::of`]; the same for every replica.
+    /// The new epoch, see [`EpochName::for_backup`]; the same for every replica.
     pub epoch: EpochName,
     /// All voters and their peer addresses; the same for every replica.
     pub voters: BTreeMap<ReplicaId, String>,

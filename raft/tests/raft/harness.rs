@@ -202,7 +202,7 @@ impl Cluster {
             let transport = TransportOptions { listener, identity };
             let log = Arc::new(ThrottledLog::new(home.log.clone(), throttle));
             let snapshots = Arc::new(FillableDisk::new(Arc::new(home.snapshots.clone()), disk_is_full));
-            let parts = Parts { log, snapshots, ..Parts::of(&home) };
+            let parts = Parts { log, snapshots, ..Parts::from_home(&home) };
             let replica = Replica::open(options, parts, Some(transport)).await?;
             Ok((replica, home))
         }

@@ -198,12 +198,12 @@ impl Server {
     /// contradict the owner are refused.
     pub(super) fn owner(&self) -> anyhow::Result<Option<Owner>> {
         let joining = self.join.as_ref().zip(self.token_file.as_ref());
-        match (Owner::of(&self.data_dir, joining.is_some())?, joining) {
+        match (Owner::read(&self.data_dir, joining.is_some())?, joining) {
             (None, None) => Ok(None),
             (None, Some((url, token_file))) => {
                 let joining = self.joining(url.clone(), token_file.clone(), self.peer_address()?)?;
                 tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(joining.run())?;
-                Owner::of(&self.data_dir, false)
+                Owner::read(&self.data_dir, false)
             }
             (Some(owner), joining) => {
                 owner.check_id(self.id)?;
@@ -217,7 +217,7 @@ impl Server {
 
     /// Finds what would keep the replica from starting, as far as that is possible while it runs.
     pub(super) fn check(self) -> anyhow::Result<()> {
-        if let Ok(Some(owner)) = Owner::of(&self.data_dir, self.join.is_some()) {
+        if let Ok(Some(owner)) = Owner::read(&self.data_dir, self.join.is_some()) {
             owner.check_id(self.id)?;
         }
         self.ranges.read()?;

@@ -193,7 +193,7 @@ mod tests {
                 overhead: Some(&from_value(json!(overhead)).expect("amounts")),
             }
             .total();
-            (hooks::of(registry().kind("", "v1", "Pod").expect("a kind")).defaults)(&mut pod);
+            (hooks::for_kind(registry().kind("", "v1", "Pod").expect("a kind")).defaults)(&mut pod);
             let expected = List::Requests.with_overhead(&pod["spec"]).to_value();
             prop_assert_eq!(total, Resources::read(&from_value(expected).expect("amounts")));
         }

@@ -164,7 +164,7 @@ pub struct ObjectReference {
 
 impl ObjectReference {
     #[must_use]
-    pub fn of(api_version: &'static str, kind: &'static str, value: &Value) -> Self {
+    pub fn from_object(api_version: &'static str, kind: &'static str, value: &Value) -> Self {
         let metadata = |field| field::text_or_empty(value, &["metadata", field]).to_owned();
         Self {
             api_version: api_version.into(),

@@ -132,7 +132,7 @@ pub struct NodeRules {
 
 impl NodeRules {
     #[must_use]
-    pub fn of(spec: &Value) -> Self {
+    pub fn from_spec(spec: &Value) -> Self {
         let required =
             ["affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution", "nodeSelectorTerms"];
         let selector = field::map(spec, &["nodeSelector"]).into_iter().flatten();
@@ -202,7 +202,7 @@ mod tests {
             (affinity(json!([{}])), false),
             (affinity(json!([7])), false),
         ] {
-            assert_eq!(NodeRules::of(&spec).select("n1", &labels), expected, "{spec}");
+            assert_eq!(NodeRules::from_spec(&spec).select("n1", &labels), expected, "{spec}");
         }
 
         assert_eq!(Term::deserialize(&by_name).expect("a term").only_node(), Some("n1"));

@@ -36,7 +36,7 @@ pub(crate) fn admit(pod: &Pod, others: &[&Pod], node: &Value, is_device: impl Fn
     }
 
     let fail = |predicate, why| Err(Refusal::new(predicate, &format!("Predicate {predicate} failed: node(s) {why}")));
-    let rules = NodeRules::of(spec);
+    let rules = NodeRules::from_spec(spec);
     let labels = Labels::deserialize(&node["metadata"]["labels"]).unwrap_or_default();
     if !rules.select(&pod.spec.node_name, &labels) {
         return fail("NodeAffinity", "didn't match Pod's node affinity/selector");

@@ -234,7 +234,7 @@ impl Kubeconfig {
         let signed = self.connection.request(&Method::PUT, &approval, &request)?;
         let certificate = issued(&signed)?;
 
-        let secs = Validity::of(&certificate)?.expires_at.saturating_sub(validity::now());
+        let secs = Validity::from_pem(&certificate)?.expires_at.saturating_sub(validity::now());
         if secs + CLOCKS_DIFFER_SECS < self.ttl.as_secs() {
             let minutes = output::counted(secs / 60, "minute", "minutes");
             output::note(&format!("the certificate expires in {minutes}, with the key or token that has approved it"));

@@ -102,7 +102,7 @@ pub(super) fn require_free(data_dir: &Path, key: &KeyFile) -> anyhow::Result<()>
         );
     }
 
-    Owner::of(data_dir, false).map(drop)
+    Owner::read(data_dir, false).map(drop)
 }
 
 /// Returns the CAs and the digest of the admin key, which a new replica needs. Fails if the backup lacks either.

@@ -227,7 +227,7 @@ fn apply(plan: &Plan, replica: &TargetReplica, confirm: Confirm) -> anyhow::Resu
     let backup = dir.join(format!("recover-{}-{}.quilt", plan.of_epoch, plan.last_index));
     // A plan that was applied before has left a newer epoch and this backup.
     if found.epoch > plan.of_epoch && backup.exists() {
-        let epoch = EpochName::of(found.epoch, &quilt_storage::inspect_backup(&backup)?);
+        let epoch = EpochName::for_backup(found.epoch, &quilt_storage::inspect_backup(&backup)?);
         return Ok(serde_json::json!({
             "data_dir": dir, "replica": id, "epoch": epoch.to_string(), "revision": found.revision,
             "backup": backup, "applied_before": true, "voters": found.voters.len(),
@@ -241,7 +241,7 @@ fn apply(plan: &Plan, replica: &TargetReplica, confirm: Confirm) -> anyhow::Resu
             .hint("stop the replica, run collect again and make a new plan");
     }
 
-    let key = KeyFile::of(dir)?;
+    let key = KeyFile::read(dir)?;
     key.check(&View::offline(home.state.clone())?, dir)?;
     let own = found.members.get(&id.0).cloned().or_else(|| replica.initial_cluster.first().map(|_| String::new()));
     let own = own.context("the survivor is no member").hint("name it with --initial-cluster N=HOST:PORT")?;
@@ -262,7 +262,7 @@ fn apply(plan: &Plan, replica: &TargetReplica, confirm: Confirm) -> anyhow::Resu
 
     let backup = Backup::open(&backup)?;
     let contents = backup.contents(&key, None)?;
-    let epoch = EpochName::of(restore::wall_us(), &backup.manifest);
+    let epoch = EpochName::for_backup(restore::wall_us(), &backup.manifest);
     restore::ReplicaRestore { backup: &backup, contents: &contents, key: &key, data_dir: dir, id, voters, epoch }
         .apply()
 }

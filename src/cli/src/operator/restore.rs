@@ -90,7 +90,7 @@ impl TargetReplica {
     pub(super) fn existing_id(&self, control_plane: &str) -> anyhow::Result<ReplicaId> {
         let dir = self.data_dir.display();
         let hint = "restore into an empty directory with --root-key FILE";
-        let Some(owner) = Owner::of(&self.data_dir, false)? else {
+        let Some(owner) = Owner::read(&self.data_dir, false)? else {
             return Err(anyhow::anyhow!("directory '{dir}' has no certificates and keys of a replica")).hint(hint);
         };
 
@@ -224,7 +224,7 @@ impl Restore {
 
         let id = existing.map_or_else(|| self.target.new_id(&contents), Ok)?;
         let voters = self.target.voters(id, self.addresses.peer())?;
-        let epoch = self.epoch.unwrap_or_else(|| EpochName::of(wall_us(), &backup.manifest));
+        let epoch = self.epoch.unwrap_or_else(|| EpochName::for_backup(wall_us(), &backup.manifest));
         let plan = ReplicaRestore { backup: &backup, contents: &contents, key: &key, data_dir: dir, id, voters, epoch };
         plan.new_epoch(&|_| false).check(&backup.manifest, dir).map_err(refusal)?;
         let address = plan.voters.get(&id).cloned().unwrap_or_default();

@@ -84,7 +84,7 @@ impl Host {
         config::parse(&replica_draft.settings)?.check()?;
 
         let token = options.read_token(Purpose::Host)?;
-        let is_replica = Owner::of(replica_draft.settings.data_dir(), token.is_some())?.is_some();
+        let is_replica = Owner::read(replica_draft.settings.data_dir(), token.is_some())?.is_some();
         let stored = StoredNode::read(node_draft.settings.data_dir()).map_err(agent_error)?;
         let own = server::own_login(&replica_draft.settings)?;
         let ca_pem = match &token {
@@ -231,7 +231,7 @@ fn check_node_name(connection: &Connection, node: &Draft) -> anyhow::Result<()> 
 fn check_membership(connection: &Connection, replica: &Draft) -> anyhow::Result<()> {
     let data_dir = replica.settings.data_dir();
     let status = connection.status()?;
-    let id = Owner::of(data_dir, false)?.context("the data of the replica is gone")?.replica.0;
+    let id = Owner::read(data_dir, false)?.context("the data of the replica is gone")?.replica.0;
     if status.joining.contains(&id) || status.members.iter().any(|member| member.id == id) {
         return Ok(());
     }

@@ -32,7 +32,7 @@ const STATE_DIRECTORY: &str = "/var/lib/quiltd";
 
 pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_vip: bool) -> anyhow::Result<()> {
     let token = options.read_token(Purpose::Server)?;
-    let is_first = token.is_none() && Owner::of(draft.settings.data_dir(), false)?.is_none();
+    let is_first = token.is_none() && Owner::read(draft.settings.data_dir(), false)?.is_none();
     start(service, draft, options, allow_vip, token.as_ref())?;
     if options.dry_run {
         return Ok(());
@@ -82,7 +82,7 @@ pub(super) fn start(
     let settings = &draft.settings;
     let data_dir = draft.settings.data_dir();
     config::parse(settings)?.check()?;
-    let owner = Owner::of(data_dir, token.is_some())?;
+    let owner = Owner::read(data_dir, token.is_some())?;
     let was_running = service.is_running();
 
     if owner.is_none() {
@@ -151,7 +151,7 @@ pub(super) fn start(
     let served = service.wait_with_advice("the replica to serve", timeout, advice.as_deref(), probe_health);
     served.map_err(|error| lost.map_or(error, |lost| Failure::Refused(lost).into()))?;
 
-    let id = Owner::of(data_dir, false)?.map(|owner| owner.replica.0).unwrap_or_default();
+    let id = Owner::read(data_dir, false)?.map(|owner| owner.replica.0).unwrap_or_default();
     // Wait until the replica has advertised its address, so that a login that follows at once learns of it.
     if token.is_some() && !url.starts_with("https://127.0.0.1:") {
         service.wait("clients to find it", options.wait_timeout, || {

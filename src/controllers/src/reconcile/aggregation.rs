@@ -43,7 +43,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
 
     let Some(rules) = gather_rules(view, key, selectors)? else {
         tracing::warn!(?key, "the rules that an aggregated role gathers are too many; it stays as it is");
-        let role = ObjectReference::of("rbac.authorization.k8s.io/v1", "ClusterRole", &loaded.value);
+        let role = ObjectReference::from_object("rbac.authorization.k8s.io/v1", "ClusterRole", &loaded.value);
         let message = format!("the selected roles have more than {} KiB together; select fewer", BYTES_MAX >> 10);
         plan.record_event(role, EventType::Warning, "FailedAggregation", message);
         return Ok(plan);

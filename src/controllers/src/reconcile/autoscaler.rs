@@ -331,7 +331,7 @@ impl Evaluation<'_> {
     }
 
     fn record(&mut self, kind: EventType, reason: &'static str, message: String) {
-        let regarding = ObjectReference::of("autoscaling/v2", "HorizontalPodAutoscaler", &self.value);
+        let regarding = ObjectReference::from_object("autoscaling/v2", "HorizontalPodAutoscaler", &self.value);
         self.plan.record_event(regarding, kind, reason, message);
     }
 }

@@ -127,7 +127,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     let Some(mut budget) = view.load_as::<kind::PodDisruptionBudget>(key)? else { return Ok(plan) };
     let before = budget.value.clone();
-    let reference = ObjectReference::of("policy/v1", "PodDisruptionBudget", &before);
+    let reference = ObjectReference::from_object("policy/v1", "PodDisruptionBudget", &before);
 
     // Without a selector a budget covers nothing.
     let selector = label_selector(budget.fields().selector());

@@ -71,7 +71,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if let Some(refusal) = plan.admit_group(group, view, context.now)?
         && is_provisioning
     {
-        let regarding = ObjectReference::of("v1", "PersistentVolumeClaim", &before);
+        let regarding = ObjectReference::from_object("v1", "PersistentVolumeClaim", &before);
         plan.record_event(regarding, EventType::Warning, "ProvisioningFailed", refusal.message);
     }
 
@@ -127,7 +127,7 @@ struct ClaimBinder<'a> {
 
 impl<'a> ClaimBinder<'a> {
     fn report(&mut self, kind: EventType, reason: &'static str, message: impl Into<String>) {
-        let subject = ObjectReference::of("v1", "PersistentVolumeClaim", &self.claim.value);
+        let subject = ObjectReference::from_object("v1", "PersistentVolumeClaim", &self.claim.value);
         self.plan.record_event(subject, kind, reason, message.into());
     }
 

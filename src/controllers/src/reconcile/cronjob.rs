@@ -75,7 +75,7 @@ fn load_jobs(view: &View<'_>, cron: &Object) -> Result<Vec<Loaded<kind::Job>>, L
 }
 
 fn record(plan: &mut Plan, cron: &Loaded<kind::CronJob>, kind: EventType, reason: &'static str, message: String) {
-    plan.record_event(ObjectReference::of("batch/v1", "CronJob", &cron.value), kind, reason, message);
+    plan.record_event(ObjectReference::from_object("batch/v1", "CronJob", &cron.value), kind, reason, message);
 }
 
 /// Removes the Jobs that have finished or do not exist from `status.active`, and notes the last success.
@@ -307,7 +307,7 @@ fn start_due_job(
     } else {
         let job = build_job(cron, object, &name, &schedule.format(due), context);
         let uid = typed::Metadata(&job).uid().to_owned();
-        let owner = ObjectReference::of("batch/v1", "CronJob", &cron.value);
+        let owner = ObjectReference::from_object("batch/v1", "CronJob", &cron.value);
         let report = Report { owner: &owner, created: format!("Created job {name}"), refused: "Error creating job: " };
         if !plan.admit(view, key, job, now, report)? {
             return Ok(());

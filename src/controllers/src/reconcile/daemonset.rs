@@ -102,7 +102,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut live: BTreeSet<String> = pods.iter().filter_map(|pod| pod.labels.get(REVISION_HASH).cloned()).collect();
     live.insert(hash.to_owned());
 
-    let rules = NodeRules::of(typed::PodTemplateSpec(&template).spec().unwrap_or(&Value::Null));
+    let rules = NodeRules::from_spec(typed::PodTemplateSpec(&template).spec().unwrap_or(&Value::Null));
     let sites = list_sites(&mut plan, view, &set, pods, &rules, recognise_new_pods(&history, generation), context);
     let mut status = build_status(set.fields(), &sites, history.collisions);
     view.cluster.failures.forget_quiet_places(set.uid(), context.now);

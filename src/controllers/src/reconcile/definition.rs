@@ -230,7 +230,7 @@ pub(super) fn is_built_in(definition: &Definition) -> bool {
 
 /// Returns the status, reason and message of the condition `KubernetesAPIApprovalPolicyConformant`.
 fn approval(annotation: &str) -> (&'static str, &'static str, String) {
-    let (approval, message) = Approval::of(annotation);
+    let (approval, message) = Approval::from_annotation(annotation);
     let (status, reason) = match approval {
         Approval::Given => ("True", "ApprovedAnnotation"),
         Approval::Waived => ("False", "UnapprovedAnnotation"),

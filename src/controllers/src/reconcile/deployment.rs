@@ -84,7 +84,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut rollout = Rollout {
         view,
         context,
-        reference: ObjectReference::of("apps/v1", "Deployment", &deployment.value),
+        reference: ObjectReference::from_object("apps/v1", "Deployment", &deployment.value),
         before: deployment.clone_document(),
         desired: Desired::from_deployment(deployment.fields()),
         deployment,

@@ -154,7 +154,7 @@ fn write_slices(
         open.wanted.push(Group::new("IPv4", json!([]), Vec::new()));
     }
 
-    let reference = ObjectReference::of("v1", "Service", &service.value);
+    let reference = ObjectReference::from_object("v1", "Service", &service.value);
     if let Some(zones) = &members.zones {
         zones.report(plan, &reference, &open.existing, settled);
     }

@@ -283,7 +283,7 @@ fn write_status(
     outcome: Outcome,
     now: Timestamp,
 ) {
-    let reference = ObjectReference::of("v1", "Service", &service.value);
+    let reference = ObjectReference::from_object("v1", "Service", &service.value);
     let addresses = match outcome {
         Ok(addresses) => addresses,
         Err((reason, message)) => {

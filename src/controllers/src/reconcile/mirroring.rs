@@ -61,7 +61,7 @@ pub(super) fn mirror(
     }
 
     plan.rely_on(key, endpoints.revision);
-    let reference = ObjectReference::of("v1", "Endpoints", &endpoints.value);
+    let reference = ObjectReference::from_object("v1", "Endpoints", &endpoints.value);
     if invalid > 0 {
         let message = format!("Skipped {invalid} invalid IP addresses when mirroring to EndpointSlices");
         plan.record_event(reference.clone(), EventType::Warning, "InvalidIPAddress", message);

@@ -79,7 +79,12 @@ fn report_changes(plan: &mut Plan, view: &View<'_>, object: &Object, node: &Valu
     let is_new = news.is_first && object.created.plus_secs(NEW_NODE_SECS) > context.now;
     if is_new && !object.labels.contains_key(AGENT) {
         let message = format!("Node {0} event: Registered Node {0} in Controller", object.name());
-        plan.record_event(ObjectReference::of("v1", "Node", node), EventType::Normal, "RegisteredNode", message);
+        plan.record_event(
+            ObjectReference::from_object("v1", "Node", node),
+            EventType::Normal,
+            "RegisteredNode",
+            message,
+        );
     }
 }
 
@@ -87,7 +92,7 @@ fn report_removal(view: &View<'_>, name: &str, context: &ReconcileContext) -> Pl
     let mut plan = Plan::nothing();
     let Some(uid) = view.brake.sightings.note_removal(name, context.cluster_ms) else { return plan };
 
-    let node = ObjectReference::of("v1", "Node", &json!({"metadata": {"name": name, "uid": uid}}));
+    let node = ObjectReference::from_object("v1", "Node", &json!({"metadata": {"name": name, "uid": uid}}));
     let message = format!("Node {name} event: Removing Node {name} from Controller");
     plan.record_event(node, EventType::Normal, "RemovingNode", message);
     // The next reconcile forgets the node.
@@ -146,7 +151,12 @@ fn mark_unknown(
     if is_agent || condition::is_true(&stored.value, "Ready") {
         let kind = if is_agent { EventType::Warning } else { EventType::Normal };
         let message = format!("Node {} has sent no heartbeat for {seconds} s", object.name());
-        plan.record_event(ObjectReference::of("v1", "Node", &node.value), kind, readiness::NODE_NOT_READY, message);
+        plan.record_event(
+            ObjectReference::from_object("v1", "Node", &node.value),
+            kind,
+            readiness::NODE_NOT_READY,
+            message,
+        );
     }
     plan.update(node);
     plan.admit_group(group, view, context.now)?;
@@ -175,7 +185,7 @@ fn update_node(
     if let Some(message) = decision.warning {
         let identity = json!({"metadata": {"name": object.name(), "uid": object.uid}});
         plan.record_event(
-            ObjectReference::of("v1", "Node", &identity),
+            ObjectReference::from_object("v1", "Node", &identity),
             EventType::Warning,
             "EvictionHeldBack",
             message,

@@ -41,7 +41,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(selector) = selector else { return Ok(plan) };
 
     let owner = pods::controller_reference(api_version, kind, &set.value);
-    let reference = ObjectReference::of(api_version, kind, &set.value);
+    let reference = ObjectReference::from_object(api_version, kind, &set.value);
 
     let desired = usize::try_from(set.fields().replicas().unwrap_or(1)).unwrap_or_default();
     let counts = Counts::take(view, object, set.fields(), &selector);

@@ -71,7 +71,7 @@ impl<K: Revisioned> Set<K> {
         }
 
         let Some(pods) = pods else { return Ok(None) };
-        let reference = ObjectReference::of("apps/v1", K::NAME, &loaded.value);
+        let reference = ObjectReference::from_object("apps/v1", K::NAME, &loaded.value);
         Ok(Some(Self { loaded, owner, reference, pods, history }))
     }
 }

@@ -83,7 +83,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         if phase == "Failed" {
             let message = "no provisioner can delete the data of this volume; delete the data and the volume yourself";
             field::set(&mut volume.value, &["status", "message"], message);
-            let regarding = ObjectReference::of("v1", "PersistentVolume", &volume.value);
+            let regarding = ObjectReference::from_object("v1", "PersistentVolume", &volume.value);
             plan.record_event(regarding, EventType::Warning, "VolumeFailedDelete", message.to_owned());
         }
         plan.update(volume);
@@ -293,7 +293,7 @@ fn clean(
                 "The volume was deleted by a user, or by node {node} because its disk is short. So an undo no longer brings \
                  back the data of the claim {namespace}/{name}"
             );
-            let regarding = ObjectReference::of("v1", "PersistentVolume", &volume.value);
+            let regarding = ObjectReference::from_object("v1", "PersistentVolume", &volume.value);
             plan.record_event(regarding, EventType::Warning, "DataDeletedEarly", message);
         }
         plan.admit_group(group, view, context.now)?;

@@ -63,7 +63,7 @@ fn plan_slots(
     let mut reconciler = SlotReconciler {
         view,
         moves_left,
-        reference: ObjectReference::of("quilt.sh/v1", "Workload", &workload.value),
+        reference: ObjectReference::from_object("quilt.sh/v1", "Workload", &workload.value),
         hash: spec_hash(&workload.value),
         workload: &workload.value,
         live: HashMap::new(),

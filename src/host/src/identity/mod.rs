@@ -101,7 +101,7 @@ pub fn read(data_dir: &Path) -> anyhow::Result<ReplicaIdentity> {
     let bootstrap = bootstrap(&paths.bootstrap())?;
     Ok(ReplicaIdentity {
         control_plane: bootstrap.control_plane,
-        root_key: KeyFile::of(data_dir)?,
+        root_key: KeyFile::read(data_dir)?,
         first_objects: FirstObjects {
             admin_key_sha256: bootstrap.admin_key_sha256,
             api_key_sha256: bootstrap.api_key_sha256,

@@ -28,7 +28,7 @@ pub struct Owner {
 impl Owner {
     /// Finds the owner of `data_dir`, or `None` if the directory is free for a new replica. With `joining`, a directory
     /// whose join was interrupted counts as free.
-    pub fn of(data_dir: &Path, joining: bool) -> anyhow::Result<Option<Self>> {
+    pub fn read(data_dir: &Path, joining: bool) -> anyhow::Result<Option<Self>> {
         let paths = ReplicaFiles::new(data_dir);
         let stored = Home::identity_of(data_dir)?;
         let has_data = data_dir.join("log").exists();
@@ -204,7 +204,7 @@ mod tests {
     }
 
     fn owner(dir: &Path) -> Owner {
-        Owner::of(dir, false).expect("readable").expect("owned")
+        Owner::read(dir, false).expect("readable").expect("owned")
     }
 
     fn refusal<T: std::fmt::Debug>(result: anyhow::Result<T>) -> String {
@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(owner(&dir).initial_cluster.len(), 2);
 
         store(&dir, "elsewhere", 2);
-        assert!(refusal(Owner::of(&dir, false)).contains("but keys of replica 2 of control plane plane"));
+        assert!(refusal(Owner::read(&dir, false)).contains("but keys of replica 2 of control plane plane"));
     }
 
     /// No control plane is bootstrapped where there is data without keys, or in the parent of data directories.
@@ -269,16 +269,16 @@ mod tests {
     fn a_directory_in_use_is_refused() {
         let fixture = Fixture::new();
         let free = fixture.dir.join("free");
-        assert!(Owner::of(&free, false).expect("readable").is_none());
+        assert!(Owner::read(&free, false).expect("readable").is_none());
 
         store(&free, "plane", 4);
-        assert!(Owner::of(&free, true).expect("readable").is_none(), "an interrupted join is resumed");
-        assert!(refusal(Owner::of(&free, false)).contains("joining was interrupted"));
+        assert!(Owner::read(&free, true).expect("readable").is_none(), "an interrupted join is resumed");
+        assert!(refusal(Owner::read(&free, false)).contains("joining was interrupted"));
 
         std::fs::create_dir(free.join("log")).expect("creates");
-        assert!(refusal(Owner::of(&free, true)).contains("its keys are missing"));
+        assert!(refusal(Owner::read(&free, true)).contains("its keys are missing"));
 
         fixture.replica("replica-1", 1, false);
-        assert!(refusal(Owner::of(&fixture.dir, false)).contains("--data-dir"));
+        assert!(refusal(Owner::read(&fixture.dir, false)).contains("--data-dir"));
     }
 }

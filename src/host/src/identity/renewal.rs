@@ -325,7 +325,7 @@ impl CertificateFiles<'_> {
         let count = |pem: &str| pem.matches("BEGIN CERTIFICATE").count();
         let is_current = validity::issuer(&pair.certificate)? == validity::common_name(&trusted)?
             && count(&pair.certificate) == 1 + count(&validity::intermediates(&trusted)?);
-        let is_due = !is_current || Validity::of(&pair.certificate)?.is_due(now, requested_at);
+        let is_due = !is_current || Validity::from_pem(&pair.certificate)?.is_due(now, requested_at);
         let is_own = validity::is_issued_by(&pair.certificate, &trusted)?;
         let has_signer =
             self.signer.map_or(Ok(true), |signer| validity::is_issued_by(&signer.certificate, &trusted))?;
@@ -340,8 +340,8 @@ impl CertificateFiles<'_> {
         let file = &self.leaf.0;
         files::write_public(file, certificate.as_bytes())?;
 
-        let before = Validity::of(&old.certificate)?;
-        let after = Validity::of(&certificate)?;
+        let before = Validity::from_pem(&old.certificate)?;
+        let after = Validity::from_pem(&certificate)?;
         tracing::info!(
             file = %file.display(),
             days_left_before = before.days_left(now),

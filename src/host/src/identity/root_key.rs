@@ -38,7 +38,7 @@ impl KeyFile {
     }
 
     /// Reads `root.key` in a data directory.
-    pub fn of(data_dir: &Path) -> anyhow::Result<Self> {
+    pub fn read(data_dir: &Path) -> anyhow::Result<Self> {
         let path = ReplicaFiles::new(data_dir).root_key();
         Self::parse(&path, &files::read_private(&path)?)
     }
@@ -88,7 +88,7 @@ impl KeyFile {
 /// Refuses a data directory whose `identity` names another key than its `root.key`. Changes nothing.
 pub fn check_identity(data_dir: &Path) -> anyhow::Result<()> {
     let Some(expected) = Home::root_key_of(data_dir)? else { return Ok(()) };
-    KeyFile::of(data_dir)?.expect(Some(&expected), data_dir)
+    KeyFile::read(data_dir)?.expect(Some(&expected), data_dir)
 }
 
 /// Checks the key against the stored state before the replica starts, if the directory's `identity` has no fingerprint.

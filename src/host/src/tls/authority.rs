@@ -68,7 +68,7 @@ impl Authority {
         let next = Self::create_at(&name, now)?;
 
         let key = KeyPair::from_pem(&next.pair.key)?;
-        let until = time(Validity::of(certificate)?.expires_at);
+        let until = time(Validity::from_pem(certificate)?.expires_at);
         let signed_by_this = own_params(&name, now, until).signed_by(&key, &self.issuer()?)?.pem();
 
         let certificate = next.pair.certificate + &signed_by_this + &validity::unexpired(certificate, now)?;
@@ -78,7 +78,7 @@ impl Authority {
     /// Returns the replacement that is due at `now`, if any: the successor, or this CA without the earlier CAs that
     /// have expired.
     pub(crate) fn scheduled(&self, now: u64) -> anyhow::Result<Option<Self>> {
-        if Validity::of(&self.pair.certificate)?.days_left(now) < OVERLAP_DAYS {
+        if Validity::from_pem(&self.pair.certificate)?.days_left(now) < OVERLAP_DAYS {
             return self.successor(now).map(Some);
         }
 

@@ -23,7 +23,7 @@ pub struct Validity {
 
 impl Validity {
     /// Reads the validity of the first certificate in `pem`.
-    pub fn of(pem: &str) -> anyhow::Result<Self> {
+    pub fn from_pem(pem: &str) -> anyhow::Result<Self> {
         parsed(pem, |certificate| {
             Ok(Self { expires_at: u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0) })
         })

@@ -37,7 +37,7 @@ async fn a_token_has_a_limited_number_of_uses() {
     let token = roster.create_token(600, 2, None).await.expect("created").secret.digest();
     let members = founder();
     let keys: Vec<(Digest, String)> =
-        (0..5).map(|n| (Digest::of(&format!("key {n}")), format!("cp-{n}9:7443"))).collect();
+        (0..5).map(|n| (Digest::from_plain(&format!("key {n}")), format!("cp-{n}9:7443"))).collect();
 
     let requests = keys.iter().map(|(key, address)| roster.join(&token, key, address, &members));
     let answers = futures::future::join_all(requests).await;
@@ -68,10 +68,10 @@ async fn ids_and_addresses_are_unique() {
     assert!(matches!(used, Err(RosterError::NumberUsed { id: 1, next: 2 })), "{used:?}");
 
     let token = roster.create_token(600, 9, None).await.expect("created").secret.digest();
-    let first = roster.join(&token, &Digest::of("a"), "cp-2:7443", &founder()).await.expect("joined");
+    let first = roster.join(&token, &Digest::from_plain("a"), "cp-2:7443", &founder()).await.expect("joined");
     assert_eq!(first, ReplicaId(2));
 
-    let taken = roster.join(&token, &Digest::of("b"), "cp-2:7443", &founder()).await;
+    let taken = roster.join(&token, &Digest::from_plain("b"), "cp-2:7443", &founder()).await;
     assert!(matches!(taken, Err(RosterError::AddressTaken { id: 2, .. })), "{taken:?}");
 
     roster.set_standing(first, Standing::Member).await.expect("set");
@@ -79,10 +79,11 @@ async fn ids_and_addresses_are_unique() {
     roster.set_standing(first, Standing::Member).await.expect("ignored");
     assert_eq!(standing(&roster, 2).await, Some(Standing::Removed));
 
-    let back = roster.join(&token, &Digest::of("a"), "cp-2:7443", &founder()).await;
+    let back = roster.join(&token, &Digest::from_plain("a"), "cp-2:7443", &founder()).await;
     assert!(matches!(back, Err(RosterError::NumberUsed { id: 2, next: 3 })), "{back:?}");
 
-    let fresh = roster.join(&token, &Digest::of("b"), "cp-2:7443", &founder()).await.expect("its address is free");
+    let fresh =
+        roster.join(&token, &Digest::from_plain("b"), "cp-2:7443", &founder()).await.expect("its address is free");
     assert_eq!(fresh, ReplicaId(3));
 }
 
@@ -98,7 +99,7 @@ async fn tokens_are_revoked() {
     let again = roster.revoke_token(&created.info.token_id).await;
     assert!(matches!(again, Err(RosterError::NoToken(_))));
 
-    let refused = roster.join(&created.secret.digest(), &Digest::of("a"), "cp-2:7443", &founder()).await;
+    let refused = roster.join(&created.secret.digest(), &Digest::from_plain("a"), "cp-2:7443", &founder()).await;
     assert!(matches!(refused, Err(RosterError::Token)));
 }
 
@@ -186,7 +187,7 @@ async fn a_replica_token_ends_at_its_printed_expiry() {
     let_wall_time_pass(&roster, "replicatokens").await;
 
     assert!(!Roster::knows_token(&roster.replica.own_view(), &token).expect("readable"));
-    let joined = roster.join(&token, &Digest::of("key"), "cp-2:7443", &founder()).await;
+    let joined = roster.join(&token, &Digest::from_plain("key"), "cp-2:7443", &founder()).await;
     assert!(matches!(joined, Err(RosterError::Token)), "{joined:?}");
 }
 
@@ -196,7 +197,7 @@ async fn credentials_of_operators_end_at_their_printed_expiry() {
     let replica = &roster.replica;
     let find =
         |text: &str| PresentedKeys::from_text(text, 0).authenticate(&replica.own_view(), |_| true).expect("readable");
-    let key = tenant_range("credentials", "", Digest::of("qa_first").as_str()).expect("a key");
+    let key = tenant_range("credentials", "", Digest::from_plain("qa_first").as_str()).expect("a key");
     replica
         .propose(Txn::new(vec![], vec![put_record(&key, &admin_key_record("k", 0))]), DEADLINE)
         .await
@@ -205,7 +206,7 @@ async fn credentials_of_operators_end_at_their_printed_expiry() {
     let login =
         roster.create_login_token(&PresentedKeys::from_text("qa_first", 0), 600, None, None).await.expect("created");
     let_wall_time_pass(&roster, "logintokens").await;
-    assert!(matches!(roster.log_in(&Digest::of(&login.token), "ada").await, Err(RosterError::LoginToken)));
+    assert!(matches!(roster.log_in(&Digest::from_plain(&login.token), "ada").await, Err(RosterError::LoginToken)));
 
     let principal = find("qa_first").expect("valid").principal;
     let parent = console_token::Parent::from_credential("qa_first", &principal).expect("a key");

@@ -183,7 +183,7 @@ pub(crate) async fn serve_anonymous(
     labels: &Mutex<RequestLabels>,
 ) -> Result<Response<Body>, Problem> {
     let Target::Resource(resource) = target else { return document(&request, target).await.map_err(anonymous::hide) };
-    request.attributes = Arc::new(Attributes::of(&Method::GET, &resource, &request.query));
+    request.attributes = Arc::new(Attributes::from_request(&Method::GET, &resource, &request.query));
     labels.lock().name_resource(&resource, &request.attributes.verb);
     let kind = request.find_kind(&resource).await?;
     request.namespace = resource.namespace.unwrap_or_default();

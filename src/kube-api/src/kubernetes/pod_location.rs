@@ -61,5 +61,9 @@ pub(crate) fn node(request: &KubeRequest, view: &View, pod: &Value) -> Result<Ku
     let record = view
         .get(&request.key_of(nodes, "", name)?)?
         .ok_or_else(|| unreachable(format!("node {name:?} of pod {:?} was deleted", request.name)))?;
-    KubeletEndpoint::of(view, &request.cluster.id, &records::parse(&request.api.options.root_key, nodes, &record)?)
+    KubeletEndpoint::for_node(
+        view,
+        &request.cluster.id,
+        &records::parse(&request.api.options.root_key, nodes, &record)?,
+    )
 }

@@ -115,7 +115,7 @@ async fn pass_on(
     outgoing.headers_mut().insert("x-forwarded-uri", header(&format!("{prefix}{path}"))?);
 
     if kind.kind == "Node" {
-        let node = KubeletEndpoint::of(&view, &forward.request.cluster.id, &object)?;
+        let node = KubeletEndpoint::for_node(&view, &forward.request.cluster.id, &object)?;
         drop(view);
         if let Some(path) = check_node(&node, &named, forward.request.cluster.id.as_str(), path)? {
             *outgoing.uri_mut() = path.parse().map_err(|_| invalid())?;
@@ -142,7 +142,7 @@ async fn pass_on(
     // As in upstream, the server's certificate is not verified, since nothing says which one it should have.
     let tls = named.is_https.then(|| Tls { name: "localhost".to_owned(), authorities: None, identity: None });
     let destination = Destination { cluster: forward.request.cluster.id.as_str(), place: &place, tls: tls.as_ref() };
-    let delivery = Delivery::of(&outgoing);
+    let delivery = Delivery::for_request(&outgoing);
     let answer = answer_of(destination.send(&api.writer.outbound, outgoing, delivery)).await?;
     forward.respond(answer)
 }

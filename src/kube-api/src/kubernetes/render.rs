@@ -67,7 +67,7 @@ impl Renderer {
         let root_key = api.options.root_key.clone();
         let now_ms = api.replica.wall_ms();
         let schema_since = request.definition.as_ref().map_or(u64::MAX, |definition| definition.schema_since().get());
-        let missing = Missing::of(&kind);
+        let missing = Missing::for_kind(&kind);
         let projection =
             if form.shape == Shape::Table { Projection::new(&kind, include, form.meta).map(Arc::new) } else { None };
 
@@ -304,7 +304,7 @@ impl Renderer {
 
     /// Returns the object's JSON in two slices, if it can be sent as it is stored.
     fn as_stored<'a>(&'a self, record: &'a Record) -> Option<(&'a [u8], &'a [u8])> {
-        let is_complete = match Conversion::of(&self.kind) {
+        let is_complete = match Conversion::for_kind(&self.kind) {
             Conversion::None => !self.missing.is_in(&record.value),
             Conversion::Custom => record.mod_revision > self.schema_since,
             Conversion::Event | Conversion::Autoscaler => false,

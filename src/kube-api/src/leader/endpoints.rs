@@ -316,7 +316,7 @@ mod tests {
     async fn plane(address: &str) -> Arc<Writer> {
         let replica = Replica::memory(ReplicaId(1)).await;
         let first = ControlPlane {
-            admin_key: Digest::of("qa_x"),
+            admin_key: Digest::from_plain("qa_x"),
             tenant_key: None,
             pod_cidr: "10.244.0.0/16".into(),
             service_cidr: "10.96.0.0/12".into(),

@@ -24,7 +24,7 @@ pub(super) fn plan(store: &Store, view: &View, cluster: &str) -> Result<WritePla
 
     let client_authorities: String = certificates(view, cluster)?.iter().map(|der| pem("CERTIFICATE", der)).collect();
     if client_authorities.is_empty() {
-        let authority = ClientAuthority::of(view, &store.root_key, cluster, store.replica.wall_ms() / 1000);
+        let authority = ClientAuthority::read(view, &store.root_key, cluster, store.replica.wall_ms() / 1000);
         let ClientAuthority { compares, ops, .. } = authority.map_err(|error| internal(&error))?;
         return Ok(WritePlan::commit(compares, ops, ()));
     }

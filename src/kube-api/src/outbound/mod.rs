@@ -121,7 +121,7 @@ pub(crate) enum Delivery {
 }
 
 impl Delivery {
-    pub(crate) fn of(request: &Request<Bytes>) -> Self {
+    pub(crate) fn for_request(request: &Request<Bytes>) -> Self {
         if request.method().is_safe() { Self::Repeatable } else { Self::Once }
     }
 }

@@ -70,7 +70,7 @@ pub(crate) fn unreachable(message: String) -> Problem {
 
 impl KubeletEndpoint {
     /// Reads the endpoint that a Node object of `cluster` announces.
-    pub(crate) fn of(view: &View, cluster: &ClusterId, node: &Value) -> Result<Self, Problem> {
+    pub(crate) fn for_node(view: &View, cluster: &ClusterId, node: &Value) -> Result<Self, Problem> {
         let name = field::text_or_empty(node, &["metadata", "name"]);
         let missing = |what: &str| unreachable(format!("node {name:?} announces no {what} of its kubelet"));
         let address = |kind: &str| {

@@ -164,7 +164,8 @@ impl RouteFinder<'_> {
         let node = node.map(|name| NODES.get(view, cluster, "", name)).transpose()?.flatten();
 
         let address = self.address(ip, pod.as_ref(), node.as_ref()).map(|address| SocketAddr::new(address, *port));
-        let agent = node.and_then(|node| KubeletEndpoint::of(view, &ClusterId(cluster.to_owned()), &node.value).ok());
+        let agent =
+            node.and_then(|node| KubeletEndpoint::for_node(view, &ClusterId(cluster.to_owned()), &node.value).ok());
         let Some((agent, pod)) = agent.filter(|agent| !agent.is_kubelet()).zip(pod) else {
             return Ok(vec![Route::Address(address?)]);
         };

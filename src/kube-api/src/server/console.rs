@@ -108,7 +108,7 @@ async fn serve(api: Arc<Api>, request: Request<Body>) -> Response<Body> {
     let call = ConsoleRequest {
         api: &api,
         bearer: bearer(&parts.headers).unwrap_or_default(),
-        audit_event: PendingEvent::of(&parts.extensions),
+        audit_event: PendingEvent::from_extensions(&parts.extensions),
     };
 
     let route = ROUTES.into_iter().find(|(method, path, _)| parts.method == *method && parts.uri.path() == *path);

@@ -93,7 +93,7 @@ fn find_rule(request: &ClusterRequest, method: &Method, target: &Target) -> Entr
         // The permission comes from the path alone, so a user without access to a resource does not find out whether it
         // exists.
         Target::Resource(path) => {
-            EntranceRule { permission: Some(Attributes::of(method, path, &request.query)), class: None }
+            EntranceRule { permission: Some(Attributes::from_request(method, path, &request.query)), class: None }
         }
         Target::Restore if method == Method::POST => rule(discovery(), Class::Write),
         Target::Restore => rule(discovery(), Class::Get),

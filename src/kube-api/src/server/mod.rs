@@ -153,7 +153,7 @@ impl Server {
             return refuse(Problem::header_too_large(HEADER_BYTES_MAX));
         }
         let arrival = self.api.gate.receive(bytes, request.extensions());
-        let audit_event = PendingEvent::of(request.extensions());
+        let audit_event = PendingEvent::from_extensions(request.extensions());
 
         let server = self.clone();
         let router = mount.map(|mount| mount.router.clone());

@@ -30,7 +30,7 @@ use crate::kubernetes::{self, anonymous, documents, health, limited, protobuf, s
 pub(super) async fn serve(api: &Arc<Api>, mut request: Request<Body>, labels: &Mutex<RequestLabels>) -> Response<Body> {
     let wants_protobuf = protobuf::negotiate(&mut request);
     let gzip = accepts_gzip(request.headers());
-    let audit_event = PendingEvent::of(request.extensions());
+    let audit_event = PendingEvent::from_extensions(request.extensions());
     let mut login = None;
 
     // The future holds the states of all verbs, so it is boxed instead of moved around.
@@ -112,7 +112,7 @@ async fn read_credentials(api: &Api, parts: &Parts, named: Option<&str>) -> Cred
     Credentials::new(&parts.headers, api.replica.cluster_time_ms(), reviewed)
         .or_bootstrap_token(&parts.headers, named, &api.store)
         .or_certificate(parts.extensions.get(), api.replica.wall_ms() / 1000)
-        .with_audit_event(PendingEvent::of(&parts.extensions))
+        .with_audit_event(PendingEvent::from_extensions(&parts.extensions))
 }
 
 /// Builds the request for a cluster. Takes the headers and the upgradable connection out of `parts`.

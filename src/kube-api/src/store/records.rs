@@ -94,7 +94,7 @@ fn unseal_into(root: &RootKey, kind: &Kind, sealed: &[u8], object: &mut Value) -
 /// sealed.
 pub fn put(store: &Store, kind: &Kind, key: &Key, object: &Value) -> Result<Op, Problem> {
     let names = sensitive(kind);
-    let put = if names.is_empty() && Conversion::of(kind) == Conversion::None {
+    let put = if names.is_empty() && Conversion::for_kind(kind) == Conversion::None {
         record::put(key, object, Bytes::new())
     } else {
         let mut plain = object.clone();

@@ -41,7 +41,7 @@ const POD_SPECS: [&[&str]; 4] = [
 /// See [`BootstrapError`].
 pub async fn bootstrap(replica: &Replica, service_cidr: &str, deadline: Duration) -> Result<(), BootstrapError> {
     let first = ControlPlane {
-        admin_key: Digest::of(&fresh_id()),
+        admin_key: Digest::from_plain(&fresh_id()),
         tenant_key: None,
         pod_cidr: directory::POD_CIDR.into(),
         service_cidr: service_cidr.into(),

@@ -60,7 +60,7 @@ async fn credentials_are_still_valid_after_the_body() {
     let plane = Plane::start().await;
     let replica = plane.replica.clone();
     let body = stream::once(async move {
-        let key = Key::new("", "quilt.sh", "credentials", "", Digest::of(ADMIN).as_str()).expect("a key");
+        let key = Key::new("", "quilt.sh", "credentials", "", Digest::from_plain(ADMIN).as_str()).expect("a key");
         let revoke = Txn::new(Vec::new(), vec![Op::delete(&key)]);
         replica.propose(revoke, Duration::from_secs(10)).await.expect("revoked");
         Ok::<_, std::io::Error>(Bytes::from(config_map("late").to_string()))

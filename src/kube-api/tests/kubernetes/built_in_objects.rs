@@ -15,7 +15,7 @@ const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 async fn start() -> Plane {
     let plane = Plane::start().await;
     let first = ControlPlane {
-        admin_key: Digest::of("unused"),
+        admin_key: Digest::from_plain("unused"),
         tenant_key: None,
         pod_cidr: "10.244.0.0/16".into(),
         service_cidr: "10.96.0.0/12".into(),

@@ -50,7 +50,7 @@ async fn limited_plane(limits: Value) -> Plane {
 
     let record = |resource: &str, name: &str| Key::new("", "quilt.sh", resource, "", name).ok();
     let editor = json!({"kind": "limited", "key_id": "k3", "tenant_id": "t1", "role": "edit"});
-    store(&plane, record("credentials", Digest::of(EDITOR).as_str()), &editor).await;
+    store(&plane, record("credentials", Digest::from_plain(EDITOR).as_str()), &editor).await;
     store(&plane, record("settings", "limits"), &limits).await;
 
     plane

@@ -30,7 +30,7 @@ async fn watch(plane: &Plane, key: &str, path: &str) -> Watch {
 ///
 /// On a slow machine the key can expire before the watch is open. The key is then stored again with a longer lifetime.
 async fn watch_with_expiring_key(plane: &Plane, path: &str) -> (Watch, u64) {
-    let key = Key::new("", "quilt.sh", "credentials", "", Digest::of("qk_short").as_str()).expect("a key");
+    let key = Key::new("", "quilt.sh", "credentials", "", Digest::from_plain("qk_short").as_str()).expect("a key");
 
     for lifetime_ms in [700, 3_000, 10_000] {
         let expires_at = plane.replica.cluster_time_ms() + lifetime_ms;

@@ -36,7 +36,7 @@ async fn start() -> (Plane, u64) {
 }
 
 fn key() -> Key {
-    Key::new("", "quilt.sh", "credentials", "", Digest::of(SHORT).as_str()).expect("a key")
+    Key::new("", "quilt.sh", "credentials", "", Digest::from_plain(SHORT).as_str()).expect("a key")
 }
 
 async fn revoke(plane: &Plane) {

@@ -108,7 +108,7 @@ async fn connections_end_with_credentials() {
     let control_plane = Pair::new();
     let plane = plane(Some(control_plane.credential())).await;
     announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
-    let key = Key::new("", "quilt.sh", "credentials", "", Digest::of("qa_second").as_str()).expect("a key");
+    let key = Key::new("", "quilt.sh", "credentials", "", Digest::from_plain("qa_second").as_str()).expect("a key");
     let store = async |op: Op| {
         let stored = plane.replica.propose(Txn::new(Vec::new(), vec![op]), Duration::from_secs(10));
         stored.await.expect("stored");

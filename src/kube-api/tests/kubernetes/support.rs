@@ -112,7 +112,7 @@ impl Plane {
     }
 
     async fn start_on(replica: Replica, options: ApiOptions) -> Self {
-        let digest = |key: &str| Digest::of(key).as_str().to_owned();
+        let digest = |key: &str| Digest::from_plain(key).as_str().to_owned();
         let tenant = |id: &str| json!({"id": id, "name": id, "disabled": false, "token_epoch": 0, "created_at": 0});
         let value = |cluster: Cluster| serde_json::to_value(cluster).expect("serializes");
         let directory = vec![

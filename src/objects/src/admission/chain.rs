@@ -61,7 +61,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     }
 
     if request.part == Part::Main {
-        (hooks::of(request.kind).finish)(object, old);
+        (hooks::for_kind(request.kind).finish)(object, old);
     }
 
     // Validate.
@@ -263,7 +263,7 @@ pub trait Host {
 /// The object is invalid.
 pub fn check_alone(kind: &Kind, object: &mut Value) -> Result<(), Status> {
     complete_new(kind, object, Rules::LEVEL_1)?;
-    (hooks::of(kind).finish)(object, None);
+    (hooks::for_kind(kind).finish)(object, None);
     validate(kind, Part::Main, None, object, Rules::LEVEL_1).map(drop)
 }
 

@@ -320,7 +320,7 @@ fn reset_fields(kind: &Kind, subresource: &str) -> FieldSet {
         }
     } else if subresource == "status" {
         reset.insert(&["spec"]);
-        for part in hooks::of(kind).status_leaves {
+        for part in hooks::for_kind(kind).status_leaves {
             reset.insert(&["metadata", part]);
         }
     } else if kind.subresource("status").is_some() {

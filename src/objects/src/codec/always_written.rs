@@ -113,7 +113,7 @@ pub struct Missing {
 impl Missing {
     /// Returns the finder for `kind`. Every request needs one, so all are computed once.
     #[must_use]
-    pub fn of(kind: &Kind) -> &'static Self {
+    pub fn for_kind(kind: &Kind) -> &'static Self {
         static NONE: Missing = Missing { keys: Vec::new() };
         static BY_TYPE: LazyLock<HashMap<TypeId, Missing>> = LazyLock::new(|| {
             let find = |kind: &Arc<Kind>| {
@@ -229,14 +229,14 @@ mod tests {
         let sets = kind("apps", "v1", "StatefulSet");
         let mut object = json!({"metadata": {"annotations": {"a": "\"availableReplicas\":"}},
             "spec": {"serviceName": "x"}, "status": {"replicas": 1}});
-        let missing = Missing::of(sets);
+        let missing = Missing::for_kind(sets);
         assert!(missing.is_in(&canonical::encode(&object).bytes));
 
         fill(sets, &mut object);
         assert!(!missing.is_in(&canonical::encode(&object).bytes));
 
         for name in ["Pod", "Service", "ConfigMap", "Secret", "Node", "Namespace"] {
-            assert!(Missing::of(kind("", "v1", name)).keys.is_empty(), "{name}");
+            assert!(Missing::for_kind(kind("", "v1", name)).keys.is_empty(), "{name}");
         }
     }
 
@@ -247,7 +247,7 @@ mod tests {
             for mut object in [json!({}), json!({"spec": {}}), json!({"spec": {}, "status": {}})] {
                 let has_spec = object.get("spec").is_some() || kind.node().field("spec").is_none();
                 fill(kind, &mut object);
-                let is_missing = Missing::of(kind).is_in(object.to_string().as_bytes());
+                let is_missing = Missing::for_kind(kind).is_in(object.to_string().as_bytes());
                 assert!(!(has_spec && is_missing), "{} {}: {object}", kind.group, kind.kind);
             }
         }

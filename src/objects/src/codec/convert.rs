@@ -31,7 +31,7 @@ pub enum Conversion {
 }
 
 impl Conversion {
-    pub fn of(kind: &Kind) -> Self {
+    pub fn for_kind(kind: &Kind) -> Self {
         if kind.custom.is_some() {
             return Self::Custom;
         }
@@ -58,7 +58,7 @@ pub fn to_stored(kind: &Kind, object: &mut Value) -> Result<(), Unconverted> {
     }
 
     if let Some(map) = begin_conversion(kind, object, &kind.storage_group, &kind.storage_version) {
-        match Conversion::of(kind) {
+        match Conversion::for_kind(kind) {
             Conversion::None | Conversion::Custom => {}
             Conversion::Event => event::to_core(map),
             Conversion::Autoscaler => autoscaler::to_v2(map),
@@ -73,7 +73,7 @@ pub fn to_served(kind: &Kind, object: &mut Value) -> Result<(), Unconverted> {
     }
 
     if let Some(map) = begin_conversion(kind, object, &kind.group, &kind.version) {
-        match Conversion::of(kind) {
+        match Conversion::for_kind(kind) {
             Conversion::None | Conversion::Custom => {}
             Conversion::Event => event::from_core(map),
             Conversion::Autoscaler => autoscaler::to_v1(map),
@@ -84,7 +84,7 @@ pub fn to_served(kind: &Kind, object: &mut Value) -> Result<(), Unconverted> {
 
 /// Returns the name under which a top-level field of a built-in kind is stored.
 pub(crate) fn stored_name<'a>(kind: &Kind, name: &'a str) -> &'a str {
-    if Conversion::of(kind) == Conversion::Event { event::core_name(name) } else { name }
+    if Conversion::for_kind(kind) == Conversion::Event { event::core_name(name) } else { name }
 }
 
 /// Changes a custom resource to the version `to`, and applies the schema of that version.
@@ -143,7 +143,7 @@ fn begin_conversion<'a>(
     group: &str,
     version: &str,
 ) -> Option<&'a mut Map<String, Value>> {
-    if Conversion::of(kind) == Conversion::None {
+    if Conversion::for_kind(kind) == Conversion::None {
         return None;
     }
 

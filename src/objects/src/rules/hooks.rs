@@ -1,5 +1,5 @@
 //! The hooks of each kind: functions for its computed defaults, for the fields that create and update reset, and for
-//! extra validation. The handlers of requests look the hooks up with [`of`], and never compare kinds themselves.
+//! extra validation. The handlers of requests look the hooks up with [`for_kind`], and never compare kinds themselves.
 
 mod api_access;
 mod apps;
@@ -355,7 +355,7 @@ pub fn complete(kind: &Kind, object: &mut Value) {
         None => crate::rules::defaults::fill(kind.node(), object),
     }
 
-    (of(kind).defaults)(object);
+    (for_kind(kind).defaults)(object);
     crate::codec::always_written::fill(kind, object);
 }
 
@@ -368,7 +368,7 @@ pub fn merge_string_data(kind: &Kind, object: &mut Value) {
 
 /// Returns the hooks of `kind`.
 #[must_use]
-pub fn of(kind: &Kind) -> &'static Hooks {
+pub fn for_kind(kind: &Kind) -> &'static Hooks {
     if kind.custom.is_some() {
         return &CUSTOM;
     }
@@ -411,7 +411,7 @@ pub fn prepare_for_create(kind: &Kind, object: &mut Value) {
         field::remove(object, &["metadata", field]);
     }
 
-    let hooks = of(kind);
+    let hooks = for_kind(kind);
     if has_status(kind) {
         match hooks.initial_status {
             InitialStatus::AsSent => {}
@@ -446,7 +446,7 @@ pub fn prepare_for_update(kind: &Kind, new: &mut Value, old: &Value, part: Updat
             field::keep(new, &sent, &["status"]);
             field::keep(new, &sent, &["metadata", "managedFields"]);
 
-            let leaves = of(kind).status_leaves;
+            let leaves = for_kind(kind).status_leaves;
             for part in STATUS_METADATA.into_iter().filter(|part| !leaves.contains(part)) {
                 field::keep(new, &sent, &["metadata", part]);
             }
@@ -474,7 +474,7 @@ pub fn prepare_for_update(kind: &Kind, new: &mut Value, old: &Value, part: Updat
                 field::keep(new, old, &["status"]);
             }
 
-            (of(kind).prepare)(new, Some(old));
+            (for_kind(kind).prepare)(new, Some(old));
             raise_generation(kind, new, old);
         }
     }
@@ -489,7 +489,7 @@ fn raise_generation(kind: &Kind, new: &mut Value, old: &Value) {
     };
 
     let changed = changed
-        || of(kind)
+        || for_kind(kind)
             .counted_metadata
             .is_some_and(|part| field::get(new, &["metadata", part]) != field::get(old, &["metadata", part]));
 

@@ -85,7 +85,7 @@ pub fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> Fin
 /// Checks everything except the schema of a custom kind.
 fn check_object(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> Findings {
     let mut findings = Findings::default();
-    let hooks = crate::rules::hooks::of(kind);
+    let hooks = crate::rules::hooks::for_kind(kind);
 
     metadata::check(kind, new, old, rules, &mut findings);
     (hooks.validate)(new, &mut findings.errors);

@@ -28,7 +28,7 @@ pub struct Extension {
 impl Extension {
     /// Reads the `spec` of an APIService.
     #[must_use]
-    pub fn of(spec: &Value) -> Self {
+    pub fn from_spec(spec: &Value) -> Self {
         Self {
             group: field::text_or_empty(spec, &["group"]).to_owned(),
             version: field::text_or_empty(spec, &["version"]).to_owned(),

@@ -110,7 +110,7 @@ pub fn columns(kind: &Kind) -> Value {
         return std::iter::once(definition(&NAME)).chain(own).collect();
     }
 
-    let columns = printers::of(kind).columns;
+    let columns = printers::for_kind(kind).columns;
     columns.iter().map(definition).collect()
 }
 
@@ -136,7 +136,7 @@ pub fn cells(kind: &Kind, object: &Value, now_ms: u64) -> Vec<Value> {
     let now = i64::try_from(now_ms / 1000).unwrap_or(i64::MAX);
     match &kind.custom {
         Some(version) => custom::cells(&version.columns, object, now),
-        None => (printers::of(kind).cells)(object, now),
+        None => (printers::for_kind(kind).cells)(object, now),
     }
 }
 

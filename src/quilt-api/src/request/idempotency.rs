@@ -101,7 +101,8 @@ pub(crate) enum Completeness {
 impl IdempotentRequest {
     pub(crate) fn new(scope: &Scope<'_>, body: &Map<String, Value>) -> Result<Self, Problem> {
         let path = scope.path.trim_end_matches('/');
-        let name = Digest::of(&json!([scope.principal, "POST", path, scope.key]).to_string()).as_str().to_owned();
+        let name =
+            Digest::from_plain(&json!([scope.principal, "POST", path, scope.key]).to_string()).as_str().to_owned();
 
         let mut derived = [0; 32];
         ring::hkdf::Salt::new(ring::hkdf::HKDF_SHA256, SALT)
@@ -113,7 +114,7 @@ impl IdempotentRequest {
         Ok(Self {
             name,
             // The map is sorted, so equal bodies have the same text.
-            request: Digest::of(&json!(body).to_string()).as_str().to_owned(),
+            request: Digest::from_plain(&json!(body).to_string()).as_str().to_owned(),
             cluster: scope.cluster.map(str::to_owned),
             tenant: scope.tenant.map(str::to_owned),
             seals: RootKey::new(derived),

@@ -19,7 +19,7 @@ const ID_DIGITS: usize = 16;
 /// the same certificates, because in both cases nodes are missing that were never removed.
 pub(crate) fn identify_control_plane(api: &Api) -> Option<String> {
     let built_in = directory::find(&api.replica.own_view(), ClusterId::built_in().as_str()).ok()??;
-    let digest = Digest::of(&format!("{} {}", api.id_and_epoch, built_in.cluster.created_at));
+    let digest = Digest::from_plain(&format!("{} {}", api.id_and_epoch, built_in.cluster.created_at));
     Some(digest.as_str()[..ID_DIGITS].to_owned())
 }
 

@@ -115,7 +115,7 @@ impl Quilt {
 
         standing.show(&mut response, self.api.replica.wall_ms());
         self.add_headers(&mut response, &parts, &request_id);
-        PendingEvent::of(&parts.extensions).keep(response)
+        PendingEvent::from_extensions(&parts.extensions).keep(response)
     }
 
     /// Adds the headers that do not depend on the handler.
@@ -168,7 +168,7 @@ impl Quilt {
         }
 
         let tenant_keys = PresentedKeys::for_tenant(&parts.headers, self.api.replica.cluster_time_ms());
-        let audit_event = PendingEvent::of(&parts.extensions);
+        let audit_event = PendingEvent::from_extensions(&parts.extensions);
         let in_progress = Arc::<InProgress>::default();
         let sent = Sent { in_progress: Arc::downgrade(&in_progress), ..Sent::default() };
         let attempts = Arc::new(Attempts::of_request(&self.api.writer, audit_event.clone(), sent));

@@ -33,7 +33,8 @@ async fn create_with_new_key(plane: &Plane) -> (Value, String) {
 /// Stores the tokens `qj_0` and so on for ten minutes, as release 0.4.0 did.
 async fn store_earlier_tokens(plane: &Plane, count: usize) {
     let put = |number: usize| {
-        let key = internal("default", "jointokens", Digest::of(&format!("qj_{number}")).as_str()).expect("a key");
+        let key =
+            internal("default", "jointokens", Digest::from_plain(&format!("qj_{number}")).as_str()).expect("a key");
         let record = json!({
             "token_id": number.to_string(), "max_uses": 2, "uses_left": 2,
             "expires_at_ms": plane.replica.cluster_time_ms() + 600_000, "created_at": plane.replica.wall_ms() / 1000,

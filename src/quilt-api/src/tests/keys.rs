@@ -163,7 +163,7 @@ async fn keys_are_listed_and_end() {
     plane.send("GET", "/api/clusters", &headers, "").await.expect(200);
 
     // Rewrite the record as it will be in an hour, when it has expired.
-    let record = tenant_range("credentials", "", Digest::of(&key).as_str()).expect("a key");
+    let record = tenant_range("credentials", "", Digest::from_plain(&key).as_str()).expect("a key");
     let find = |records: Vec<(Key, Value, Revision)>| {
         records.into_iter().find(|(key, ..)| *key == record).map(|(_, value, _)| value)
     };

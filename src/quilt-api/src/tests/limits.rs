@@ -131,7 +131,7 @@ async fn existing_control_planes_get_no_limits() {
     plane.replica.propose(Txn::new(vec![], deletions), LONG).await.expect("as an earlier release left it");
 
     let first = ControlPlane {
-        admin_key: Digest::of(&plane.admin),
+        admin_key: Digest::from_plain(&plane.admin),
         tenant_key: None,
         pod_cidr: "10.244.0.0/16".into(),
         service_cidr: "10.96.0.0/12".into(),

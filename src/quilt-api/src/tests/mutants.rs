@@ -34,7 +34,7 @@ async fn join(plane: &Plane, cluster: &str, token: &str, node: Value) -> bool {
 async fn join_in_steps(plane: &Plane, cluster: &str, token: &str, node: Value) -> bool {
     let view = plane.view().await;
     let now_ms = plane.replica.cluster_time_ms();
-    let Some(found) = token::join_token(&view, cluster, &Digest::of(token), now_ms).expect("read") else {
+    let Some(found) = token::join_token(&view, cluster, &Digest::from_plain(token), now_ms).expect("read") else {
         return false;
     };
 

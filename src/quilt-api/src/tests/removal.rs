@@ -19,7 +19,7 @@ async fn the_refusal_names_the_control_plane_that_has_accepted_the_node() {
 
         let expected = json!({
             "control_plane": accepted.headers["x-quilt-control-plane"].to_str().expect("text"),
-            "cluster_id": cluster, "node_id": node.id, "token_sha256": Digest::of(&node.token).as_str(),
+            "cluster_id": cluster, "node_id": node.id, "token_sha256": Digest::from_plain(&node.token).as_str(),
         });
         for (method, route) in [("GET", "allocation"), ("GET", "revisions"), ("POST", "heartbeat")] {
             // Agents of 0.4.0 look only at the status.

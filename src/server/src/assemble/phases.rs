@@ -171,7 +171,7 @@ async fn open_replica(
         ..quilt_raft::Options::new(options.id, identity.control_plane.clone())
     };
     let replica = tokio::select! {
-        opened = Replica::open(settings, Parts::of(home), Some(transport)) => {
+        opened = Replica::open(settings, Parts::from_home(home), Some(transport)) => {
             opened.context("cannot start the replica")?
         }
         () = terminated => return Ok(None),

@@ -46,7 +46,7 @@ impl Credentials {
 
     /// Whether the headers carry an admin key that is known to be valid.
     pub(super) fn is_cached(&self, headers: &HeaderMap) -> bool {
-        presented(headers).is_some_and(|key| self.cache.read().valid.contains(&Digest::of(key)))
+        presented(headers).is_some_and(|key| self.cache.read().valid.contains(&Digest::from_plain(key)))
     }
 
     /// Fails unless the headers carry a valid admin key. Does not use the cache, but adds the key to it.
@@ -65,7 +65,7 @@ impl Credentials {
 
         let mut cache = self.cache.write();
         if cache.watching && cache.invalidations == invalidations && cache.valid.len() < CACHED_KEYS_MAX {
-            cache.valid.insert(Digest::of(key));
+            cache.valid.insert(Digest::from_plain(key));
         }
         Ok(())
     }

@@ -49,7 +49,7 @@ impl FromRequest<Operator> for JoinBody {
 async fn check_token(headers: &HeaderMap, operator: &Operator) -> Result<(), Refusal> {
     let token = join::bearer(headers).ok_or(RosterError::Token)?;
     let view = operator.api.replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
-    if Roster::knows_token(&view, &Digest::of(token))? { Ok(()) } else { Err(RosterError::Token.into()) }
+    if Roster::knows_token(&view, &Digest::from_plain(token))? { Ok(()) } else { Err(RosterError::Token.into()) }
 }
 
 /// Receives and decodes a JSON body. An empty body counts as `{}`.

@@ -39,7 +39,7 @@ pub(crate) fn read_certificates(data_dir: &std::path::Path) -> Vec<Certificate> 
 
 /// `is_renewed` says whether the replica renews the certificate itself, which it does if its own CA has issued it.
 fn describe_certificate(name: &str, pem: &str, is_renewed: bool) -> Option<Certificate> {
-    let validity = Validity::of(pem).ok()?;
+    let validity = Validity::from_pem(pem).ok()?;
     let renewed_from = is_renewed.then(|| validity.renewed_from());
     let authority = if name.ends_with("CA") { validity::common_name(pem) } else { validity::issuer(pem) }.ok()?;
     Some(Certificate { name: name.to_owned(), expires_at: validity.expires_at, renewed_from, authority })

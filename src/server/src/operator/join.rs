@@ -116,11 +116,11 @@ pub(super) async fn join(
     }
 
     let members: BTreeMap<u64, String> = status.members.into_iter().map(|one| (one.id.0, one.address)).collect();
-    let key = Digest::of(&hex::encode(rcgen::PublicKeyData::subject_public_key_info(&peer.public_key)));
+    let key = Digest::from_plain(&hex::encode(rcgen::PublicKeyData::subject_public_key_info(&peer.public_key)));
     let wanted = Wanted { api_addresses: None, own: request.names, shared: Some(operator.shared_names(&view)?.names) };
     let (names, shared_names) = wanted.after(&[], &BTreeSet::new());
 
-    let id = operator.roster.join(&Digest::of(token), &key, &address, &members).await?;
+    let id = operator.roster.join(&Digest::from_plain(token), &key, &address, &members).await?;
     let (serving_certificate, peer_certificate) = sign_certificates(&authorities, id, names, &serving, &peer)
         .map_err(|error| Refusal::invalid(format!("invalid names: {error:#}"), "use DNS names and IP addresses"))?;
     tracing::info!(replica = id.0, address, "admitted a new replica");

@@ -82,7 +82,7 @@ pub(super) async fn log_in(
     headers: HeaderMap,
     body: Body,
 ) -> Created<CreatedAdminKey> {
-    let token = Digest::of(bearer(&headers).ok_or(RosterError::LoginToken)?);
+    let token = Digest::from_plain(bearer(&headers).ok_or(RosterError::LoginToken)?);
     let view = operator.api.replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
     operator.roster.check_login_token(&view, &token)?;
 

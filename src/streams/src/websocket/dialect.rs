@@ -22,7 +22,7 @@ pub struct Dialect {
 impl Dialect {
     /// Returns the dialect of the subprotocol that a handshake has chosen.
     #[must_use]
-    pub fn of(answer: &Answer) -> Self {
+    pub fn from_answer(answer: &Answer) -> Self {
         let name = answer.headers().get(SEC_WEBSOCKET_PROTOCOL).and_then(|name| name.to_str().ok()).unwrap_or_default();
         Self { is_base64: name.contains("base64."), is_first_version: !name.starts_with('v') }
     }
@@ -92,7 +92,7 @@ mod tests {
         };
 
         let wanted = Wanted { stdin: true, stdout: true, ..Wanted::default() };
-        tokio::join!(talk, serve(server, Dialect::of(&answer), wanted, run)).0
+        tokio::join!(talk, serve(server, Dialect::from_answer(&answer), wanted, run)).0
     }
 
     #[tokio::test]

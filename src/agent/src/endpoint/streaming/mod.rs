@@ -90,7 +90,7 @@ impl Streaming {
         let _span = call.container.state.pod().create_span().entered();
         if websocket::is_requested(request.headers()) {
             let answer = websocket::handshake(request.method(), request.headers(), &websocket::COMMANDS)?;
-            let dialect = websocket::Dialect::of(&answer);
+            let dialect = websocket::Dialect::from_answer(&answer);
             switch(request, move |io| async move {
                 websocket::serve(io, dialect, call.wanted, |streams| call.run(streams)).await;
             });

@@ -36,7 +36,7 @@ pub(super) fn accept(
     if is_websocket && websocket::offered(request.headers()).all(|offered| offered != websocket::PORT_FORWARD) {
         let known = [&[websocket::PORT_FORWARD][..], &websocket::PORTS[..]].concat();
         let answer = websocket::handshake(request.method(), request.headers(), &known)?;
-        let dialect = websocket::Dialect::of(&answer);
+        let dialect = websocket::Dialect::from_answer(&answer);
         let ports = ports(request.uri().query().unwrap_or_default()).ok_or_else(|| {
             let text = format!("the parameter ports must name 1 to {} ports from 1 to 65535", websocket::PORTS_MAX);
             refusal(StatusCode::BAD_REQUEST, &text)

@@ -124,7 +124,7 @@ impl Addresses {
             self.compared =
                 if is_large { Compared::Planned(canonical::encode(&endpoints.value)) } else { Compared::Nothing };
 
-            let reference = ObjectReference::of("v1", "Endpoints", &endpoints.value);
+            let reference = ObjectReference::from_object("v1", "Endpoints", &endpoints.value);
             let request = plan.begin_group();
             plan.update(endpoints);
             if let Some(refusal) = plan.admit_group(request, view, context.now)? {
@@ -158,7 +158,8 @@ impl Addresses {
         let mut value = json!({ "metadata": context.new_metadata(service.namespace(), service.name()) });
         self.fill(&mut value, service);
         // Each attempt has another uid, which would make each refusal a new Event.
-        let reference = ObjectReference { uid: String::new(), ..ObjectReference::of("v1", "Endpoints", &value) };
+        let reference =
+            ObjectReference { uid: String::new(), ..ObjectReference::from_object("v1", "Endpoints", &value) };
 
         let request = plan.begin_group();
         plan.create(key.clone(), value);

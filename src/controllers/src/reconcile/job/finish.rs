@@ -102,7 +102,7 @@ impl Finish {
         }
 
         set(&mut job.value, self.outcome.condition());
-        let reference = ObjectReference::of("batch/v1", "Job", &job.value);
+        let reference = ObjectReference::from_object("batch/v1", "Job", &job.value);
         if self.outcome == Outcome::Complete {
             field::set(&mut job.value, &["status", "completionTime"], now);
             let succeeded = job.fields().status_succeeded().unwrap_or_default();

@@ -58,7 +58,7 @@ impl<'a> JobSync<'a> {
             view,
             object,
             ledger: Ledger::read(job.fields(), &spec, &pods),
-            reference: ObjectReference::of("batch/v1", "Job", &job.value),
+            reference: ObjectReference::from_object("batch/v1", "Job", &job.value),
             has_uncounted: false,
             spec,
             job,

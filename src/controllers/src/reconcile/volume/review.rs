@@ -30,7 +30,7 @@ pub(super) fn review_volume(view: &View<'_>, mut volume: Loaded<kind::Persistent
     let is_deleted = volume.fields().persistent_volume_reclaim_policy() == "Delete";
     if is_deleted && is_doomed(view, &volume)? {
         field::set(&mut volume.value, &["spec", "persistentVolumeReclaimPolicy"], "Retain");
-        let regarding = ObjectReference::of("v1", "PersistentVolume", &volume.value);
+        let regarding = ObjectReference::from_object("v1", "PersistentVolume", &volume.value);
         plan.record_event(regarding, EventType::Warning, "DeletionUnconfirmed", RETAINED.to_owned());
     }
 

@@ -116,7 +116,7 @@ impl PendingEvent {
     }
 
     /// Returns the audit event of a request from its extensions, where the server has put it.
-    pub fn of(extensions: &http::Extensions) -> Self {
+    pub fn from_extensions(extensions: &http::Extensions) -> Self {
         extensions.get().cloned().unwrap_or_default()
     }
 
@@ -336,7 +336,7 @@ fn parse_action(request: &Request<Body>) -> (Action, Option<String>) {
     let query = Query::parse(request.uri().query()).unwrap_or_default();
     let watches = authz::watches(method, &resource, &query).unwrap_or(false);
     // As in RBAC, a Namespace counts as being in itself, and a field selector can name an object.
-    let Attributes { namespace, name, .. } = Attributes::of(method, &resource, &query);
+    let Attributes { namespace, name, .. } = Attributes::from_request(method, &resource, &query);
     let verb = authz::verb(method, names_object, watches).map_or_else(|| method.as_str().to_lowercase(), Into::into);
 
     let object = ObjectReference {

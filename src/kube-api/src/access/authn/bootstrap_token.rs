@@ -105,7 +105,7 @@ impl BootstrapToken {
         let (id, secret) = split_token(text)?;
         Some(Self {
             id: id.to_owned(),
-            secret: Digest::of(secret),
+            secret: Digest::from_plain(secret),
             cluster: cluster.to_owned(),
             root_key: store.root_key.clone(),
             now: Timestamp(store.replica.wall_ms()),
@@ -153,7 +153,7 @@ impl BootstrapToken {
     /// Returns the groups of the token, if its stored `secret` permits a login with it.
     fn groups(&self, secret: &Value) -> Option<Vec<String>> {
         let token = StoredToken::read(&self.id, secret)?;
-        if Digest::of(&token.secret) != self.secret || !token.authenticates || token.has_expired(self.now) {
+        if Digest::from_plain(&token.secret) != self.secret || !token.authenticates || token.has_expired(self.now) {
             return None;
         }
 
@@ -191,7 +191,7 @@ mod tests {
     fn token() -> BootstrapToken {
         BootstrapToken {
             id: "abcdef".into(),
-            secret: Digest::of("0123456789abcdef"),
+            secret: Digest::from_plain("0123456789abcdef"),
             cluster: "default".into(),
             root_key: RootKey::new([7; 32]),
             now: Timestamp::parse("2026-01-01T00:00:00Z").expect("a time"),

@@ -210,11 +210,11 @@ mod tests {
         store(vec![put_record(&clusters, &cluster), put_record(&tenants, &json!({"id": "t"}))]).await;
 
         let before = view(&replica).await;
-        let authority = ClientAuthority::of(&before, &root, "c", NOW).expect("made");
-        let forged = ClientAuthority::of(&before, &root, "c", NOW).expect("made");
+        let authority = ClientAuthority::read(&before, &root, "c", NOW).expect("made");
+        let forged = ClientAuthority::read(&before, &root, "c", NOW).expect("made");
         store(authority.ops.clone()).await;
         let after = view(&replica).await;
-        let used = ClientAuthority::of(&after, &root, "c", NOW).expect("stored");
+        let used = ClientAuthority::read(&after, &root, "c", NOW).expect("stored");
         assert!(used.ops.is_empty());
 
         let user = |presented: &PresentedCertificate| {
@@ -233,7 +233,7 @@ mod tests {
         assert!(jane.authenticate(&before).expect("readable").is_none());
 
         let much_later = NOW + 9 * 365 * 86_400;
-        let next = ClientAuthority::of(&after, &root, "c", much_later).expect("made");
+        let next = ClientAuthority::read(&after, &root, "c", much_later).expect("made");
         assert!(!next.ops.is_empty(), "the authority is replaced before certificates would outlive it");
         store(next.ops.clone()).await;
         let replaced = view(&replica).await;

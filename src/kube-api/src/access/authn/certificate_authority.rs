@@ -151,7 +151,7 @@ impl ClientAuthority {
     ///
     /// # Errors
     /// See [`AuthorityError`].
-    pub(crate) fn of(view: &View, root: &RootKey, cluster: &str, now_secs: u64) -> Result<Self, AuthorityError> {
+    pub(crate) fn read(view: &View, root: &RootKey, cluster: &str, now_secs: u64) -> Result<Self, AuthorityError> {
         let in_use = key(cluster, IN_USE.0, IN_USE.1)?;
         let Some((current, revision)) = record(view, &in_use)? else {
             return Self::create(root, cluster, now_secs, &in_use, Compare::absent(&in_use));

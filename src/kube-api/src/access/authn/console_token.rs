@@ -66,7 +66,7 @@ impl Parent {
             Principal::Tenant { id, key_id, extra, bound: Some(bound) } if key_id.is_empty() => {
                 Some(Self::TenantToken { tenant: id.clone(), extra: extra.clone(), bound: Bound::clone(bound) })
             }
-            _ => Some(Self::Key { digest: Digest::of(text).as_str().to_owned() }),
+            _ => Some(Self::Key { digest: Digest::from_plain(text).as_str().to_owned() }),
         }
     }
 
@@ -115,7 +115,7 @@ pub(crate) fn record_key(text: &str) -> Option<Key> {
     }
 
     let group = text.get(text.len().checked_sub(GROUP_DIGITS)?..)?;
-    tenant_range(CONSOLE_TOKENS, group, Digest::of(text).as_str())
+    tenant_range(CONSOLE_TOKENS, group, Digest::from_plain(text).as_str())
 }
 
 /// Whether a precondition of an identity's writes is about the record of a console token.
@@ -162,7 +162,7 @@ pub(crate) fn plan(
         Principal::User(identity) => (format!("user {:?} {}", identity.scope, identity.user), &identity.bound),
     };
 
-    let digest = Digest::of(&group);
+    let digest = Digest::from_plain(&group);
     let group = &digest.as_str()[..GROUP_DIGITS];
     let text = format!("{}{group}", Secret::generate(SecretKind::ConsoleToken).plain());
     let place = record_key(&text).zip(KeyPrefix::namespace("", TENANT_RANGE_GROUP, CONSOLE_TOKENS, group).ok());

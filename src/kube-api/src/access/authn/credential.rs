@@ -235,7 +235,7 @@ fn bearer_candidate(headers: &HeaderMap, now_ms: u64) -> Option<Candidate> {
 impl Candidate {
     fn key(text: &str, now_ms: u64) -> Self {
         Self::Key(PresentedKey {
-            digest: Digest::of(text),
+            digest: Digest::from_plain(text),
             method: Method::from_key(text),
             console: console_token::record_key(text),
             now_ms,

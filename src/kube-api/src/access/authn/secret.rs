@@ -86,7 +86,7 @@ impl Secret {
 
     #[must_use]
     pub fn digest(&self) -> Digest {
-        Digest::of(&self.0)
+        Digest::from_plain(&self.0)
     }
 }
 
@@ -96,7 +96,7 @@ pub struct Digest(String);
 
 impl Digest {
     #[must_use]
-    pub fn of(plain: &str) -> Self {
+    pub fn from_plain(plain: &str) -> Self {
         Self(sha256_hex(plain.as_bytes()))
     }
 
@@ -141,7 +141,10 @@ mod tests {
         assert!(one.plain().len() == 46);
         assert_eq!(format!("{one:?}"), "Secret(***)");
 
-        assert_eq!(Digest::of("abc").as_str(), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+        assert_eq!(
+            Digest::from_plain("abc").as_str(),
+            "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
+        );
         assert!(Digest::from_hex("AB").is_none());
         assert_eq!(Digest::from_hex(one.digest().as_str()), Some(one.digest()));
     }

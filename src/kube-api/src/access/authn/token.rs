@@ -82,7 +82,7 @@ pub fn spent_by_restore(key: &Key) -> bool {
 #[must_use]
 pub fn presented(headers: &HeaderMap, header: &str) -> Option<Digest> {
     let text = headers.get(header)?.to_str().ok()?.trim();
-    (!text.is_empty()).then(|| Digest::of(text))
+    (!text.is_empty()).then(|| Digest::from_plain(text))
 }
 
 /// Returns the join token with `digest` in `cluster`, if it is valid both at cluster time `now_ms` and by wall time.

@@ -86,7 +86,7 @@ impl Attributes {
     }
 
     /// Returns the attributes of a request for a resource. They do not depend on whether the resource exists.
-    pub fn of(method: &Method, path: &ResourcePath, query: &Query) -> Self {
+    pub fn from_request(method: &Method, path: &ResourcePath, query: &Query) -> Self {
         let text = |part: &Option<String>| part.clone().unwrap_or_default();
         let mut name = text(&path.name);
         let mut node = String::new();

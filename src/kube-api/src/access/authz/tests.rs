@@ -234,7 +234,7 @@ fn attributes_of_requests() {
         else {
             panic!("{path} is no resource")
         };
-        let found = Attributes::of(&method, &path, &Query::parse(Some(query)).expect("a query"));
+        let found = Attributes::from_request(&method, &path, &Query::parse(Some(query)).expect("a query"));
         format!(
             "{} {}/{}/{} {}/{}",
             found.verb, found.group, found.resource, found.subresource, found.namespace, found.name

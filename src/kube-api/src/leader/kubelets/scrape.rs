@@ -146,7 +146,7 @@ impl Kubelet {
     fn endpoint(&self) -> Option<KubeletEndpoint> {
         let view = self.api.replica.own_view();
         let node = NODES.get(&view, &self.cluster, "", &self.node).ok()??;
-        let endpoint = KubeletEndpoint::of(&view, &ClusterId(self.cluster.clone()), &node.value);
+        let endpoint = KubeletEndpoint::for_node(&view, &ClusterId(self.cluster.clone()), &node.value);
         endpoint.ok().filter(KubeletEndpoint::is_kubelet)
     }
 

@@ -59,7 +59,7 @@ impl ApiService {
         let port = field::int(service, &["port"]).and_then(|port| port.try_into().ok()).unwrap_or(HTTPS);
         let service = ServicePort { namespace: text("namespace"), name: text("name"), port };
 
-        let extension = Extension::of(spec);
+        let extension = Extension::from_spec(spec);
         let Extension { group, version, .. } = &extension;
         let is_served = stored.name() == format!("{version}.{group}") && is_open(group, version);
         is_served.then(|| Self { cluster: cluster.to_owned(), stored, extension, service })
@@ -134,7 +134,7 @@ impl ApiService {
         front_proxy::name_user(request.headers_mut(), identity)?;
 
         let place = Place::Service(self.service.clone());
-        let delivery = Delivery::of(&request);
+        let delivery = Delivery::for_request(&request);
         Destination { cluster: &self.cluster, place: &place, tls: Some(&tls) }.send(outbound, request, delivery).await
     }
 

@@ -187,7 +187,7 @@ fn sign(
         }
     }
 
-    let authority = ClientAuthority::of(view, &write.store().root_key, &write.cluster.id, now_secs)?;
+    let authority = ClientAuthority::read(view, &write.store().root_key, &write.cluster.id, now_secs)?;
     let certificate = authority.issue(&params, &parsed.subject, public_key)?;
     field::set(request, &CERTIFICATE, STANDARD.encode(pem("CERTIFICATE", &certificate)));
     Ok(Claims { compares: authority.compares, ops: authority.ops })

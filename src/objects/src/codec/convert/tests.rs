@@ -96,7 +96,7 @@ fn nothing_is_lost_on_the_way_through_v1() {
 fn only_shared_stores_convert() {
     for kind in registry().kinds() {
         let aliased = kind.storage_group != kind.group || kind.storage_version != kind.version;
-        assert_eq!(Conversion::of(kind) != Conversion::None, aliased, "{}", kind.kind);
+        assert_eq!(Conversion::for_kind(kind) != Conversion::None, aliased, "{}", kind.kind);
     }
 
     let pods = kind("", "v1", "pods");

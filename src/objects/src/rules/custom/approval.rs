@@ -22,7 +22,7 @@ pub fn is_needed(group: &str) -> bool {
 impl Approval {
     /// Returns the meaning of the annotation, and a message that explains it.
     #[must_use]
-    pub fn of(annotation: &str) -> (Self, String) {
+    pub fn from_annotation(annotation: &str) -> (Self, String) {
         const SEE: &str = "see https://github.com/kubernetes/enhancements/pull/1111";
         let needed = format!("protected groups must have approval annotation {API_APPROVAL:?}");
 

@@ -24,7 +24,7 @@ const ANY_FINALIZER: [&str; 7] = [
 
 pub(super) fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules, findings: &mut Findings) {
     let at = Path::new("metadata");
-    let name_rule = hooks::of(kind).name_rule;
+    let name_rule = hooks::for_kind(kind).name_rule;
 
     if rules >= Rules::LEVEL_2 && old.is_none() {
         check_prefix(new, name_rule, &mut findings.errors);

@@ -19,7 +19,7 @@ fn kind(group: &str, version: &str, name: &str) -> &'static Kind {
 
 fn errors(kind: &Kind, object: &Value) -> Vec<String> {
     let mut object = object.clone();
-    (hooks::of(kind).defaults)(&mut object);
+    (hooks::for_kind(kind).defaults)(&mut object);
     create(kind, &object).iter().map(ToString::to_string).collect()
 }
 
@@ -190,7 +190,7 @@ fn pod_updates() {
     let pods = kind("", "v1", "Pod");
     let old = with(&pod(), "/spec/tolerations", json!([{"key": "a", "operator": "Exists", "effect": "NoExecute"}]));
     let mut old = old;
-    (hooks::of(pods).defaults)(&mut old);
+    (hooks::for_kind(pods).defaults)(&mut old);
 
     let more = json!([{"key": "a", "operator": "Exists", "effect": "NoExecute"}, {"key": "b", "operator": "Exists"}]);
     for (at, value) in [

@@ -67,7 +67,7 @@ pub(super) static PRINTERS: &[(&str, &str, &Printer)] = &[
     ("metrics.k8s.io", "PodMetrics", &cluster::POD_METRICS),
 ];
 
-pub(super) fn of(kind: &Kind) -> &'static Printer {
+pub(super) fn for_kind(kind: &Kind) -> &'static Printer {
     let own = PRINTERS.iter().find(|(group, name, _)| *group == kind.group && *name == kind.kind);
     own.map_or(&PLAIN, |(_, _, printer)| printer)
 }

@@ -88,7 +88,7 @@ impl Projection {
     #[must_use]
     pub fn new(kind: &Kind, include: IncludeObject, version: MetaVersion) -> Option<Self> {
         let mut parts = Parts::Fields(Vec::new());
-        let reads = if kind.custom.is_some() { "" } else { printers::of(kind).reads };
+        let reads = if kind.custom.is_some() { "" } else { printers::for_kind(kind).reads };
         METADATA.split_whitespace().chain(reads.split_whitespace()).for_each(|path| parts.add(path.split('.')));
 
         for column in kind.custom.iter().flat_map(|version| version.columns.iter()) {

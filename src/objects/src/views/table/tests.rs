@@ -73,7 +73,7 @@ fn printers_read_only_the_fields_that_they_name() {
 fn line(kind: &Kind, object: &Value) -> String {
     check_projection(kind, object, IncludeObject::Metadata);
 
-    let columns = printers::of(kind).columns;
+    let columns = printers::for_kind(kind).columns;
     let row = row(kind, object, NOW_MS, IncludeObject::None, MetaVersion::V1);
     let cells = row["cells"].as_array().expect("cells");
     let shown = columns.iter().zip(cells).filter(|(column, _)| column.shown == Shown::Always);
@@ -240,7 +240,7 @@ fn headings() {
     ];
 
     for (kind, expected) in table {
-        let columns = printers::of(kind).columns;
+        let columns = printers::for_kind(kind).columns;
         let names = |shown: Shown| columns.iter().filter(move |column| column.shown == shown).map(|column| column.name);
         let always: Vec<&str> = names(Shown::Always).collect();
         let wide: Vec<&str> = names(Shown::Wide).collect();
@@ -252,7 +252,7 @@ fn headings() {
 #[test]
 fn every_kind_has_a_table() {
     for kind in registry().kinds() {
-        let columns = printers::of(kind).columns;
+        let columns = printers::for_kind(kind).columns;
         assert!(!columns.is_empty());
         for object in [json!({}), json!({"metadata": [], "spec": 1, "status": {"conditions": [1]}}), json!(null)] {
             let row = row(kind, &object, NOW_MS, IncludeObject::Metadata, MetaVersion::V1);

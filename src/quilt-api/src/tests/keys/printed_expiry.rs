@@ -31,7 +31,7 @@ async fn set_field(plane: &Plane, key: &Key, field: &str, value: Value) {
 async fn create_key(plane: &Plane) -> (String, Key) {
     let created = plane.tenant("POST", "/api/keys", json!({"ttl_secs": 86_400})).await.expect(201);
     let secret = text(&created["api_key"]);
-    (secret.to_owned(), tenant_range("credentials", "", Digest::of(secret).as_str()).expect("a key"))
+    (secret.to_owned(), tenant_range("credentials", "", Digest::from_plain(secret).as_str()).expect("a key"))
 }
 
 #[tokio::test]
@@ -83,7 +83,7 @@ async fn join_tokens_end_at_their_printed_expiry() {
     for field in ["expires_at", "created_at"] {
         let created = plane.tenant("POST", JOIN_TOKENS, json!({})).await.expect(201);
         let token = text(&created["join_token"]);
-        let key = internal("default", "jointokens", Digest::of(token).as_str()).expect("a key");
+        let key = internal("default", "jointokens", Digest::from_plain(token).as_str()).expect("a key");
         let stored = plane.view().await.get(&key).expect("readable").expect("stored");
         assert_eq!(serde_json::from_slice::<Value>(&stored.value).expect("JSON")["expires_at"], created["expires_at"]);
 

@@ -49,7 +49,7 @@ impl ConsoleClient {
         }
         scopes.dedup();
 
-        let configuration = Digest::of(&entry.value().to_string()).as_str().to_owned();
+        let configuration = Digest::from_plain(&entry.value().to_string()).as_str().to_owned();
         Ok(Some(Self { id, scope: scopes.join(" "), configuration }))
     }
 }

@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn outcomes_are_cached_for_a_time() {
         let cache = Cache::new(Duration::from_secs(3600));
-        let digest = |token: &str| Digest::of(token);
+        let digest = |token: &str| Digest::from_plain(token);
 
         cache.put(&digest("a"), Some(user("ada")));
         for number in 0..OUTCOMES_MAX + 10 {

@@ -137,7 +137,7 @@ impl Webhook {
     /// Returns the user of a token, who exists in the built-in cluster.
     pub(super) async fn review(&self, token: &str) -> Result<Option<Identity>, String> {
         let identity = |user: User| user.identity(Scope::Cluster(ClusterId::built_in().to_string()));
-        let digest = Digest::of(token);
+        let digest = Digest::from_plain(token);
         if let Some(known) = self.cache.get(&digest) {
             return Ok(known.map(identity));
         }

@@ -316,7 +316,7 @@ fn check_approval(definition: &Value, group: &str, errors: &mut Vec<FieldError>)
 
     let at = Path::new("metadata.annotations").key(well_known::API_APPROVAL);
     let annotation = field::text_or_empty(definition, &["metadata", "annotations", well_known::API_APPROVAL]);
-    match Approval::of(annotation) {
+    match Approval::from_annotation(annotation) {
         (Approval::Given | Approval::Waived, _) => {}
         (Approval::Missing, why) => errors.push(FieldError::required(&at, &why)),
         (Approval::Invalid, why) => errors.push(FieldError::invalid(&at, &annotation.into(), &why)),

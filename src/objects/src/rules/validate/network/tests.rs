@@ -18,7 +18,7 @@ fn write(kind: &Kind, spec: &Value, old: Option<&Value>, rules: Rules) -> (Value
         Some(old) => hooks::prepare_for_update(kind, &mut object, old, UpdatedPart::Main),
         None => hooks::prepare_for_create(kind, &mut object),
     }
-    (hooks::of(kind).finish)(&mut object, old);
+    (hooks::for_kind(kind).finish)(&mut object, old);
 
     let fields = check(kind, &object, old, rules).errors.into_iter().map(|error| error.field).collect();
     (object, fields)
