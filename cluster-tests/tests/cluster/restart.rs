@@ -169,15 +169,15 @@ async fn an_agent_restarts_while_its_pod_runs() -> Result<()> {
 #[tokio::test]
 async fn a_hold_outlasts_restarts_until_it_is_finalized() -> Result<()> {
     let fill = |dir: &Path| {
-        unpack("5807e09", dir)?;
+        unpack("0ee09c2", dir)?;
         Ok(std::fs::write(dir.join("replica-2/hold-feature-level"), "")?)
     };
     let cluster = Cluster::launch(Plan { fill: Some(fill), ..Plan::default() }).await?;
     let cli = Cli::of(&cluster, 1)?.with_all_replicas(&cluster);
 
     cli.run("operator restart --no-backup --yes").await?;
-    wait_for_line(&cli, "feature level: 1, held until quiltd operator finalize").await?;
-    ensure!(cli.run("operator finalize --dry-run").await?.ends_with("from 1 to 4"));
+    wait_for_line(&cli, "feature level: 2, held until quiltd operator finalize").await?;
+    ensure!(cli.run("operator finalize --dry-run").await?.ends_with("from 2 to 4"));
     expect_error(&cli, "operator finalize", 5, &["add --yes"]).await?;
     ensure!(find_backups(&cluster, "restart").is_empty());
     ensure!(find_backups(&cluster, "before-level-4").is_empty());
@@ -186,6 +186,27 @@ async fn a_hold_outlasts_restarts_until_it_is_finalized() -> Result<()> {
     wait_for_level(&cluster).await?;
     ensure!(!find_backups(&cluster, "before-level-4").is_empty());
     ensure!(cli.run("operator finalize --dry-run").await?.starts_with("nothing to do"));
+
+    cluster.passed();
+    Ok(())
+}
+
+/// Below feature level 2, replicas of the last release would follow other rules than those of this one.
+#[tokio::test]
+async fn a_hold_below_level_2_stops_a_restart_until_it_is_finalized() -> Result<()> {
+    let fill = |dir: &Path| {
+        unpack("5807e09", dir)?;
+        Ok(std::fs::write(dir.join("replica-2/hold-feature-level"), "")?)
+    };
+    let cluster = Cluster::launch(Plan { fill: Some(fill), ..Plan::default() }).await?;
+    let cli = Cli::of(&cluster, 1)?.with_all_replicas(&cluster);
+    wait_for_line(&cli, "feature level: 1, held until quiltd operator finalize").await?;
+
+    expect_error(&cli, "operator restart --no-backup --yes", 1, &["finalize the earlier upgrade first"]).await?;
+    cli.run("operator restart --cancel").await?;
+
+    ensure!(cli.run("operator finalize --yes").await? == "feature level: 4");
+    wait_for_level(&cluster).await?;
 
     cluster.passed();
     Ok(())

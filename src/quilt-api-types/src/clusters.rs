@@ -63,7 +63,7 @@ pub struct Cluster {
 #[serde(default)]
 pub struct DeletedClusters {
     pub clusters: Vec<DeletedCluster>,
-    /// How long a cluster that is deleted now is kept. 0 until the upgrade from an earlier release is finished.
+    /// How long a cluster that is deleted now is kept.
     pub kept_secs: u64,
 }
 

@@ -112,7 +112,7 @@ words! {
 #[serde(default)]
 pub struct Session {
     /// The session token, only in the response to a login. It is null there if none can be issued: without a leader,
-    /// below feature level 2, or for a token of a service account or a webhook. The page then sends the credential
+    /// or for a token of a service account or a webhook. The page then sends the credential
     /// itself, and keeps it in memory only. It can log in with that credential again when [`Info::ready`] becomes true.
     pub token: Option<String>,
     /// The credential for the page to send, after a login with a `code` that got no token.

@@ -54,7 +54,7 @@ pub struct Tenant {
 #[serde(default)]
 pub struct DeletedTenants {
     pub tenants: Vec<DeletedTenant>,
-    /// How long a tenant that is deleted now is kept. 0 until the upgrade from an earlier release is finished.
+    /// How long a tenant that is deleted now is kept.
     pub kept_secs: u64,
 }
 
