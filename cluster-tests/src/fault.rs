@@ -2,7 +2,9 @@
 //! Once begun it is [`Active`], and when it ends it returns a [`Proof`] of whether it took effect, since a run whose
 //! fault did not happen proves nothing. Such a run is *void*: it neither passes nor fails.
 //!
-//! Faults act on processes, connections, files and clocks. They do not look at the history of the load.
+//! Faults act on processes, connections, files and clocks. They do not look at the clients' requests and answers. A
+//! *promise* is a guarantee that quiltd documents. An operator begins a new *epoch* by recovering the control plane
+//! after a lost quorum, which may lose writes.
 
 pub mod shim;
 
@@ -272,7 +274,7 @@ pub struct Proof {
     pub new_epoch: Option<NewEpoch>,
 }
 
-/// A new epoch. Watchers of an older one must list again.
+/// A new epoch. Clients that watch from a revision of an older epoch must list again.
 #[derive(Debug, Clone, Copy)]
 pub struct NewEpoch {
     pub begun: Instant,

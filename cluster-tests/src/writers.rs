@@ -18,7 +18,8 @@ use crate::cluster::{Cluster, items, text};
 use crate::wait::until;
 use crate::watch::{Event, Watch};
 
-/// Far above the time of an election, and far below what a client would take for an outage.
+/// The longest pause that a writer may see. It is far above the time of an election, and far below what a client would
+/// take for an outage.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// A write that a replica answered with success.

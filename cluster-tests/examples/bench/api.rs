@@ -36,7 +36,7 @@ pub(crate) struct Arguments {
     backup_mib: Option<u64>,
 }
 
-/// The length of a slice in a quick run.
+/// The length of a slice (one short period of load on one side) in a quick run.
 const SLICE_QUICK: Duration = Duration::from_secs(3);
 /// The default number of objects that are read one at a time.
 const KEYS: u64 = 5_000;

@@ -28,7 +28,7 @@ pub(crate) struct Arguments {
     keys: Option<u64>,
 }
 
-/// The length of a slice in a quick run.
+/// The length of a slice (one short period of load on one side) in a quick run.
 const SLICE_QUICK: Duration = Duration::from_secs(4);
 /// How often the leader is lost in each way, by default.
 const LOSSES: usize = 50;

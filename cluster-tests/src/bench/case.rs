@@ -1,4 +1,6 @@
 //! [`Case`]: the measurements of the store's benchmark, and the names of the rows that each adds to the result.
+//!
+//! A *slice* is a few seconds of load on one *side*: quiltd, or the *peer* that it is compared with, usually etcd.
 
 use wildmatch::WildMatchPattern;
 

@@ -40,7 +40,7 @@ pub enum Side {
     Etcd,
 }
 
-/// How to connect to the servers of one side.
+/// How to connect to the servers of quiltd, or to those of etcd.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Dial {
     pub side: Side,

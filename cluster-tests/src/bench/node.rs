@@ -53,7 +53,8 @@ pub async fn run(plan: Plan) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-/// Measures one side, and returns the values of each of the five rows.
+/// Measures the node with either the agent or the kubelet, and returns the values of each of the five rows of the
+/// result.
 async fn measure(plan: Plan, side: Side) -> Result<[Vec<f64>; 5]> {
     let hosts = Hosts::start(6).await?;
     hosts.follow_page("docs/start/provisioning.md").await?;

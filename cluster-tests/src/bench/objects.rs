@@ -1,4 +1,5 @@
 //! [`Objects`]: requests to the Kubernetes API for objects of one kind, prepared so that sending them costs little.
+//! The benchmarks send them in *slices*, each a few seconds of load.
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;

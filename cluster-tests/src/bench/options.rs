@@ -1,4 +1,7 @@
 //! The command-line options and the output that all benchmarks share.
+//!
+//! A *slice* is a few seconds of load on one set of servers. A *pair* is a slice on quiltd and one on the system that
+//! it is compared with. A *row* is one measured quantity in the table of results.
 
 use std::io::Read as _;
 use std::path::PathBuf;

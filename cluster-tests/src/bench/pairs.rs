@@ -1,5 +1,6 @@
-//! Turns pairs of measurements, one of quiltd and one of its peer, into a [`Row`] of the result: the median of their
-//! ratios, and its bootstrap confidence interval.
+//! Turns pairs of measurements into a [`Row`] of the result: the median of their ratios, and its bootstrap confidence
+//! interval. A pair has one *slice* (a few seconds of load) of quiltd, and one of its *peer*, the system that it is
+//! compared with.
 
 use quilt_test_support::Rng;
 use serde::Serialize;

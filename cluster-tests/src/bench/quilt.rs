@@ -31,7 +31,7 @@ pub struct Plan {
     pub against: Option<PathBuf>,
 }
 
-/// A measured quantity of one side.
+/// A measured quantity of one build of quiltd.
 #[derive(Clone, Debug, PartialEq)]
 struct Value {
     row: String,

@@ -1,5 +1,5 @@
-//! Runs the benchmark of the store. It starts quiltd and the peer that it is compared with once, and then measures case
-//! by case, alternating between the two.
+//! Runs the benchmark of the store. It starts two *sides* once: quiltd, and the *peer* that it is compared with. It
+//! then measures case by case, alternating between the two in *slices*, each a few seconds of load.
 
 use std::time::Duration;
 

@@ -78,7 +78,7 @@ impl Sides {
     }
 }
 
-/// Raises a tenant's budget so far that its writes are still checked against it, but never reach it.
+/// Raises a tenant's resource quota so far that its writes are still checked against the quota, but never reach it.
 pub(crate) async fn raise_budget(cluster: &Cluster, tenant: &str) -> Result<()> {
     let unlimited = 1_u64 << 50;
     let budget =
@@ -86,8 +86,8 @@ pub(crate) async fn raise_budget(cluster: &Cluster, tenant: &str) -> Result<()> 
     change_if_known(cluster, &format!("/api/admin/tenants/{tenant}/budget"), &budget).await
 }
 
-/// Turns off scheduled backups. Each replica would take its first backup five minutes after its start, at the cost of
-/// whichever row runs then. Backups have a row of their own.
+/// Turns off scheduled backups. Each replica would take its first backup five minutes after its start, and distort
+/// whichever measurement runs then. Backups are measured separately.
 pub(crate) async fn stop_backups(cluster: &Cluster) -> Result<()> {
     change_if_known(cluster, "/api/admin/backups/schedule", &json!({"every_seconds": 0})).await
 }

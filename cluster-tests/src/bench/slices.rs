@@ -1,5 +1,6 @@
 //! Runs slices of load and compares them. A *slice* is a short measurement of one set of servers, run in a process of
-//! its own. Slices of quiltd and of its peer alternate, and two neighbouring ones are a *pair*.
+//! its own. Slices of quiltd and of its *peer* (the system that it is compared with) alternate, and two neighbouring
+//! ones are a *pair*.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -118,7 +119,7 @@ pub struct Measured {
     pub discarded: usize,
     /// The failed requests in all slices.
     pub failures: Failures,
-    /// The median of the disk's probes.
+    /// The median of the disk's sync times, as probed before each slice.
     pub probe: Option<Duration>,
     /// CPU time of the host that other processes used, in percent.
     pub foreign_percent: Option<u64>,

@@ -22,7 +22,7 @@ const MORE_WRITES: u64 = 1_500_000;
 const KEYS: u64 = 100_000;
 /// The number of keys for a gigabyte, in values of a kibibyte.
 const COLD_KEYS: u64 = 1_000_000;
-/// The length of each slice of a long load.
+/// A long load is run in parts (slices) of this length.
 const SLICE: Duration = Duration::from_secs(20);
 /// The time limit for the start of a server.
 const START_LIMIT: Duration = Duration::from_secs(120);
@@ -31,7 +31,7 @@ const IDLE: Duration = Duration::from_secs(15);
 /// A pause after a start or after opening watches.
 const REST: Duration = Duration::from_secs(3);
 
-/// The factor by which more watches than other clients share a connection.
+/// This many times as many watches share a connection as clients do in other measurements.
 const WATCHES_SHARE: usize = 10;
 
 const KIB: f64 = 1_024.0;
@@ -43,7 +43,7 @@ pub struct Soaked {
     pub resident: f64,
     /// The memory of the largest server after half as many more writes, in MiB.
     pub resident_later: f64,
-    /// Terms that passed meanwhile.
+    /// The number of Raft terms that passed during the load.
     pub elections: f64,
 }
 

@@ -1,5 +1,8 @@
 //! The command line of the program `chaos`. It chooses the scenarios and their seeds, runs them one after the other,
 //! prints the results and sets the exit code. It also starts the simulation and the mutants.
+//!
+//! A *mutant* is a deliberately planted bug that the tests must catch. A *world* is one simulated control plane,
+//! determined by a seed. A run is *void* if it proves nothing.
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -260,7 +263,7 @@ async fn run_scenarios(args: &Args, chosen: &[&'static Scenario]) -> Result<u8> 
         chosen.retain(|scenario| scenario.phases.iter().any(Phase::is_lasting));
     }
 
-    // An upgrade that was asked for by name stays, and becomes a void run without a previous build.
+    // An upgrade scenario that was asked for by name is not removed. Without a previous build its run is void.
     let mut not_run = Vec::new();
     if previous.is_none() && !args.scenario.iter().any(|name| named(name).is_some_and(Scenario::needs_previous)) {
         not_run.extend(remove_scenarios(&mut chosen, Fault::needs_previous, NO_PREVIOUS));
@@ -459,8 +462,8 @@ mod tests {
         }
     }
 
-    /// All settings of a simulated world are passed to the simulation, and so is the directory of kept seeds. Mutants
-    /// need none of these.
+    /// All settings of a simulated world are passed to the simulation, and so is the directory of the seeds that once
+    /// failed. Mutants need none of these.
     #[test]
     fn the_printed_command_repeats_a_world() {
         let line = "chaos --simulate --seeds 60107 --pace quiet --minutes 0.5 --trace trace.log";

@@ -1,5 +1,5 @@
-//! Computes from the table of scenarios which promise is tested under which kind of fault, compares that with what is
-//! required, and generates the reference page of the scenarios.
+//! Computes from the table of chaos scenarios which *promise* (a guarantee that quiltd documents) is tested under which
+//! kind of fault, compares that with what is required, and generates the reference page of the scenarios.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

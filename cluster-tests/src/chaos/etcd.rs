@@ -1,5 +1,6 @@
-//! Injects the lasting link faults of a scenario into etcd, for comparison with quiltd. etcd runs with its default
-//! timing, behind the same proxies and under the same observer. Its behaviour is only described, never judged.
+//! Injects the lasting link faults of a chaos scenario (those that outlast every timeout) into etcd, for comparison
+//! with quiltd. etcd runs with its default timing, behind the same fault proxies, and its answers are recorded in the
+//! same way. Its behaviour is only described, never judged.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

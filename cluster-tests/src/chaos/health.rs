@@ -22,8 +22,8 @@ const CLAIMS: [(&str, Claim); 2] = [
     ("has contact with a leader", |health| health.status.as_ref().map(|status| status.has_contact)),
 ];
 
-/// Returns the disagreements that have lasted too long. The status need not count on `impaired` replicas, even while
-/// they serve: with their faults they might be unable to lead.
+/// Returns the disagreements that have lasted too long. A status may report `impaired` replicas as unavailable even
+/// while they serve, since their faults might leave them unable to lead.
 pub(super) fn find_disagreements(record: &Record, impaired: &[u16]) -> Vec<Violation> {
     let mut found = Vec::new();
     for (id, conduct) in record {

@@ -1,5 +1,5 @@
-//! Decides the [`Outcome`] of a chaos run. A run fails if a promise was broken. It is void if it has not exercised the
-//! promises that it is meant to test, and passes otherwise.
+//! Decides the [`Outcome`] of a chaos run. A run fails if a *promise* (a guarantee that quiltd documents) was broken.
+//! It is *void* if it has not exercised the promises that it is meant to test, and passes otherwise.
 
 use serde::Serialize;
 
@@ -119,7 +119,8 @@ mod tests {
         FaultReport { fault: kind.into(), kind, began_ms: 0, ended_ms: 1, took: Vec::new(), missing }
     }
 
-    /// The kinds of a soak are those of the faults that took effect, each once, or `none`.
+    /// The fault kinds of a soak (a long run of random faults) are those of the faults that took effect, each once, or
+    /// `none`.
     #[test]
     fn kinds_are_those_that_took_effect() {
         let faults = [fault("kill", &[]), fault("disk", &["no writes refused"]), fault("cut", &[]), fault("kill", &[])];

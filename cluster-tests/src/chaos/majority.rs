@@ -79,7 +79,7 @@ impl Majority {
     }
 
     /// Fails if too many members have failed a request that began after `since`. If all members have answered every
-    /// question about their readiness meanwhile, the host has let them work, and the error is a [`Failure`] of the
+    /// readiness check meanwhile, an overloaded host cannot be the cause, and the error is a [`Failure`] of the
     /// product.
     pub(super) fn check_requests(&self, record: &Record, since: Instant) -> Result<()> {
         let mut failing = Vec::new();

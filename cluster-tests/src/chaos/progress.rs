@@ -46,7 +46,7 @@ pub struct Sample {
     pub rate: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
-    /// The age of the oldest unfinished step.
+    /// The age of the oldest step of the load's clients that has not finished.
     pub waiting_ms: f64,
     pub leader: Option<u64>,
     /// The highest term that any replica reports.

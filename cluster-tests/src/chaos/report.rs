@@ -1,4 +1,6 @@
 //! [`Report`]: the results of all chaos runs, as a verdict for people, JSON for programs, and a chart of each run.
+//!
+//! A *promise* is a guarantee that quiltd documents. A run is *void* if it proves nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;

@@ -3,6 +3,10 @@
 //!
 //! A *phase* is a set of faults that are in force together, followed by a calm period. A *soak* is a long run of random
 //! phases. The history of a long run is checked in *parts*, so that its memory does not grow.
+//!
+//! The *history* is the record of the clients' requests and answers. A *promise* is a guarantee that quiltd documents.
+//! A run is *void* if it proves nothing. An operator begins a new *epoch* by recovering the control plane after a lost
+//! quorum, which may lose writes. The *observer* probes the service and the health of each replica.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -86,7 +90,7 @@ pub struct Setting {
     pub binary: PathBuf,
     /// The previous build. Runs that need it are void without it.
     pub previous: Option<PathBuf>,
-    /// The fault shim. Runs that need it are void without it.
+    /// The fault shim, a library that injects disk and clock faults. Runs that need it are void without it.
     pub shim: Option<PathBuf>,
     /// Requests per second.
     pub rate: f64,
@@ -527,7 +531,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Ends a fault and returns its proof. Records it if the fault had no effect or could not be ended.
+    /// Ends a fault and returns the evidence of its effect. Notes in the run if the fault had no effect or could not be
+    /// ended.
     async fn end_fault(&mut self, cluster: &mut Cluster, fault: Fault, active: Active) -> Proof {
         let until = Instant::now() + LINGER;
         self.may_still_end.extend(active.may_still_end().into_iter().map(|id| (id, until)));

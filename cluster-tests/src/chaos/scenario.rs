@@ -1,5 +1,7 @@
 //! [`SCENARIOS`]: all chaos scenarios as data. A scenario is a list of phases. In each phase faults begin one after the
 //! other, are in force together for a while, and end. The seed determines the times and the affected replicas.
+//!
+//! A *promise* is a guarantee that quiltd documents, which a scenario checks.
 
 use std::ops::Range;
 
@@ -43,7 +45,8 @@ impl Phase {
         self.hold_ms == LASTING_MS
     }
 
-    /// Whether an operator has to begin a new epoch after this phase.
+    /// Whether an operator has to recover the control plane from a lost quorum after this phase, which begins a new
+    /// epoch.
     #[must_use]
     pub fn starts_epoch(&self) -> bool {
         self.faults.iter().any(|fault| fault.starts_epoch())
@@ -88,7 +91,7 @@ impl Scenario {
         if kinds.is_empty() { vec!["none"] } else { kinds }
     }
 
-    /// Whether the scenario needs the fault shim.
+    /// Whether the scenario needs the fault shim, the library that injects disk and clock faults.
     #[must_use]
     pub fn needs_shim(&self) -> bool {
         self.faults().any(Fault::needs_shim)
@@ -140,8 +143,8 @@ const fn with_five_replicas(mut base: Scenario) -> Scenario {
 /// The time after which a token of one minute has expired, whatever clocks do.
 const TOKENS_END_MS: u64 = 74_000;
 
-/// The duration of an outage. It is longer than a replica may take to report that it cannot serve, and than the nodes
-/// of the bystander Pods may be silent.
+/// The duration of an outage. It is longer than a replica may take to report that it cannot serve, and longer than the
+/// node timeout of the bystander Pods, which must not be evicted because of an outage.
 const OUTAGE_MS: Range<u64> = 10_000..11_000;
 
 /// The duration of a firewall fault, which is longer than a leader may take to hand over.

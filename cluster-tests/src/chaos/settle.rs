@@ -103,7 +103,7 @@ pub(super) async fn equal(cluster: &Cluster, limits: Limits, settled: &mut Settl
     }
 }
 
-/// Whether a damaged replica asked all others for their state, and theirs was damaged as well.
+/// Whether a replica with a damaged state asked all other replicas for a copy, and their states were damaged as well.
 pub(super) fn no_copy_is_intact(cluster: &Cluster) -> bool {
     let cannot_send = |id: &u16| {
         cluster.log(*id).is_ok_and(|log| {

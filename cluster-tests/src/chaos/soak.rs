@@ -1,4 +1,6 @@
 //! [`Soak`]: a long chaos run, in which one control plane gets the phases of all scenarios in random order.
+//!
+//! A *phase* is a set of faults that are in force together. A run is *void* if it proves nothing.
 
 use std::time::Duration;
 

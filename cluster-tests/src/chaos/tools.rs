@@ -1,5 +1,7 @@
 //! Finds the `quiltd` under test and the fault shim for the program `chaos`, both in a clone of the repository and on a
 //! host that has only the release packages.
+//!
+//! The *fault shim* is a library that a replica preloads, and that injects disk and clock faults.
 
 use std::env::{args, current_exe, split_paths, var_os};
 use std::path::{Path, PathBuf};

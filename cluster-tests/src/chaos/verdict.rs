@@ -1,5 +1,8 @@
 //! [`Judging`]: runs the oracle on the history of a long run part by part, and merges the verdicts. It keeps the files
 //! of the parts with violations, and that of the last part, in case something other than the oracle fails the run.
+//!
+//! The *history* is the record of the clients' requests and answers. The *oracle* checks it against quiltd's
+//! guarantees.
 
 use std::path::PathBuf;
 

@@ -74,7 +74,7 @@ impl Cluster {
 
     /// Returns the process of `quiltd dev` itself.
     pub fn dev(&self) -> Result<&Process> {
-        // Behind proxies, the supervisors are agents.
+        // A cluster with fault proxies is not started by `quiltd dev`, and `supervisors` then holds its agents.
         let dev = if self.proxies.is_none() { self.supervisors.first() } else { None };
         dev.context("quiltd dev did not start this cluster")
     }

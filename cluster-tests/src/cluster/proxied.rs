@@ -1,4 +1,5 @@
-//! Starts a cluster whose connections all go through fault proxies.
+//! Starts a cluster whose connections all go through fault proxies, which are TCP proxies that let a test break the
+//! network.
 //!
 //! Replicas are set up as an operator would, with `quiltd init` and `quiltd server`. Each has a loopback address of its
 //! own, but peers and clients only know the address of its proxy. The harness's own requests use no proxy, since they
@@ -167,8 +168,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sets up the proxies, the command line and the shim of a replica, without starting it. `flags` are added to the
-    /// command line.
+    /// Sets up the proxies, the command line and the shim (the library that injects disk and clock faults) of a
+    /// replica, without starting it. `flags` are added to the command line.
     async fn add_replica(&mut self, id: u16, flags: Vec<String>) -> Result<()> {
         let api = self.address(id, API_PORT);
         let peer = self.address(id, PEER_PORT);

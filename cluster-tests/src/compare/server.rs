@@ -1,5 +1,7 @@
 //! [`Server`]: one side of the comparison of APIs. It is either *upstream* (kube-apiserver with etcd), or quiltd in the
 //! place of both. The two sides are started with the same flags and without controllers.
+//!
+//! A *case* is one request, and a *group* is a list of cases about one object.
 
 use std::path::Path;
 use std::time::Duration;

@@ -178,7 +178,7 @@ pub(crate) fn find_largest_majorities(ids: &[u16], quorum: usize, cut: &[(u16, u
 }
 
 /// Adds a violation if the term rose too much from `before` to `after`. Elections that go on for the whole partition
-/// are a livelock, unless a starved host explains them.
+/// are a livelock, unless the host starved the replicas of CPU or disk time.
 fn check_terms(proof: Proof, before: Option<u64>, after: Option<u64>, lasted: Duration, withheld: Withheld) -> Proof {
     let allowed = TERMS_ALLOWED + lasted.as_secs() + withheld.elections(lasted);
     match (before, after) {

@@ -123,7 +123,7 @@ impl Disk {
     }
 
     /// Returns the replicas that may exit after the fault. On a busy host, a replica may notice a refused write only
-    /// then.
+    /// once the fault has ended.
     pub(super) fn may_still_end(&self) -> Vec<u16> {
         if matches!(self.fault, DiskFault::Full(_)) { self.ids.clone() } else { Vec::new() }
     }
@@ -215,7 +215,8 @@ fn has_exited(process: &mut Process) -> bool {
 }
 
 /// Adds a violation if the term rose too much from `before` to `after`. A slow disk may cost the leader its leadership
-/// once, but repeated elections would affect all clients. A starved host excuses some.
+/// once, but repeated elections would affect all clients. More elections are excused if the host starved the replicas
+/// of CPU or disk time.
 fn check_terms(
     proof: Proof,
     fault: DiskFault,

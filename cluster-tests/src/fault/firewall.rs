@@ -35,7 +35,7 @@ impl Display for Blocked {
 #[derive(Debug)]
 pub struct Firewall {
     pub(super) id: u16,
-    /// The blocked links, each with its count of held dials before the fault.
+    /// The blocked links, each with the number of connection attempts that it had held back before the fault.
     links: Vec<(Arc<Link>, u64)>,
 }
 

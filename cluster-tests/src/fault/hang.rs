@@ -1,5 +1,6 @@
 //! The fault [`Hang`]: a disk whose calls neither fail nor return. A replica that cannot continue without these calls
-//! must stop, so that the others replace it (decision 28).
+//! must stop, so that the other replicas take over (decision 28). The *shim*, a library that is preloaded into the
+//! replica, makes the calls hang.
 
 use std::fmt::{self, Display, Formatter};
 use std::time::{Duration, Instant};
@@ -106,8 +107,8 @@ impl Hang {
     }
 }
 
-/// Writes through another replica until replica `id` stops applying entries. Returns when the first write began that it
-/// did not apply.
+/// Writes through another replica until replica `id` stops applying entries. Returns the start time of the first write
+/// that replica `id` did not apply.
 async fn fill_memtables(cluster: &Cluster, rng: &mut Rng, id: u16) -> Result<Instant> {
     let reader = cluster.admin(id)?;
     let writer = cluster.admin(*cluster.others(id).first().context("there is no other replica")?)?;

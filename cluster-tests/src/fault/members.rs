@@ -23,9 +23,9 @@ pub enum MembershipChange {
     JoinFull,
     /// A replica whose disk is slow joins, and becomes a voter only when the disk is fast again. Then it is removed.
     JoinSlow,
-    /// A follower loses its vote, and gets it back.
+    /// A follower is demoted to a learner, and promoted to a voter again.
     DemoteAndPromote,
-    /// The leader is killed while a follower loses its vote. The change is completed afterwards, as an operator would
+    /// The leader is killed while a follower is being demoted. The change is completed afterwards, as an operator would
     /// do.
     Abandon,
     /// Leadership is transferred three times.
@@ -65,7 +65,7 @@ pub struct Members {
     took: Vec<String>,
     /// The missing evidence so far, as in [`Proof::missing`].
     missing: Vec<String>,
-    /// A follower that must get its vote back.
+    /// A demoted follower that must become a voter again.
     demoted: Option<u16>,
     /// A leader that was killed and must be started again.
     killed: Option<u16>,

@@ -1,8 +1,9 @@
 //! [`Obligation`]: something that the product has to do within a time limit while a fault begins or ends, such as
 //! electing a leader, stopping when asked, serving again, or finishing an operator's command.
 //!
-//! If the product does not, that is a [`Failure`], a broken promise. A problem of the harness only makes the run void,
-//! which means that it proves nothing. Time for which the host starved the replicas of CPU or disk does not count.
+//! If the product does not, that is a [`Failure`]: it has broken a *promise*, a guarantee that quiltd documents. A
+//! problem of the harness only makes the run *void*, which means that it proves nothing. Time for which the host
+//! starved the replicas of CPU or disk does not count.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -219,7 +220,7 @@ mod tests {
         assert!(is_broken(&obligation.allow_no_excuse().timeout_error(seconds(9), BUSY, "nobody leads")));
     }
 
-    /// A failure remains one with more context, and names its promise.
+    /// A failure is still recognised after context was added to its error, and names its promise.
     #[test]
     fn a_failure_names_its_promise() {
         let result: Result<()> = Err(Failure::new(Promise::G11, "a change is finished", "503").into());

@@ -44,8 +44,9 @@ impl Seen {
         took.get(took.len() * 99 / 100).copied()
     }
 
-    /// Adds the writes that failed twice to a proof. They break `promise`, unless they waited for long on a starved
-    /// host, which makes the run void.
+    /// Adds the writes that failed twice to the fault's report, `proof`. They break the guarantee `promise`, unless
+    /// they waited for long because the host starved the replicas of CPU or disk time. The run is then void: it proves
+    /// nothing.
     pub(super) fn add_failures(
         &self,
         mut proof: Proof,

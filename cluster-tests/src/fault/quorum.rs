@@ -1,7 +1,8 @@
 //! The recovery from a lost quorum, which ends the fault `Rot` when the write-ahead logs of a majority are damaged at
 //! once. It is then unknown what these replicas had acknowledged. They must report the damage and not serve, and there
-//! must be no leader. The harness then acts as the operator, and continues with an intact replica in a new epoch, as
-//! described in [the manual](../../../docs/operate/lost-quorum.md).
+//! must be no leader. The harness then acts as the operator, and restores all replicas from an intact one, as described
+//! in [the manual](../../../docs/operate/lost-quorum.md). That begins a new *epoch*, a new history in which watchers
+//! must list again.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -63,8 +64,8 @@ impl Witness {
     }
 }
 
-/// Checks that no replica serves, recovers the control plane from an intact replica, and checks that no write of the
-/// witness is lost.
+/// Checks that no replica serves, recovers the control plane from an intact replica, and checks that no write listed in
+/// `witness` is lost.
 pub(super) async fn recover(
     cluster: &mut Cluster,
     damaged: &[u16],

@@ -2,8 +2,8 @@
 //! replica.
 //!
 //! A replica must detect the damage before it serves the data: it refuses to start, or stops, or serves only correct
-//! data. The next start repairs its state and its log if the other replicas are a majority and know what it had
-//! acknowledged. Otherwise an operator continues with [an intact replica](super::quorum).
+//! data. Its next start repairs its state and its log if the other replicas are a majority and know what it had
+//! acknowledged. Otherwise an operator recovers the control plane from [an intact replica](super::quorum).
 //!
 //! Nothing repairs a state that is damaged on all replicas. In that case the bytes change back when the fault ends, and
 //! the replicas that have detected the damage are repaired from one that has not.
@@ -237,8 +237,8 @@ async fn wait_until_repaired(cluster: &mut Cluster, id: u16, mut proof: Proof) -
     }
 }
 
-/// Checks that a replica has set its damaged write-ahead log aside. `before` is the length of its output before the
-/// damage.
+/// Checks that a replica has logged that it stopped using its damaged write-ahead log. `before` is the length of its
+/// output before the damage.
 fn check_damage_noticed(cluster: &Cluster, id: u16, before: usize, mut proof: Proof) -> Result<Proof> {
     let log = fs::read(&cluster.process(id)?.log)?;
     let since = String::from_utf8_lossy(log.get(before..).unwrap_or_default());

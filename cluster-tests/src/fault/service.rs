@@ -14,7 +14,8 @@ use crate::starvation::{Canary, Withheld};
 /// Clients that write while a fault lasts.
 #[derive(Debug)]
 pub struct Service {
-    /// The promise at stake, and the time within which the first write under the fault must be acknowledged.
+    /// The documented guarantee (promise) at stake, and the time within which the first write under the fault must be
+    /// acknowledged.
     promise: (Promise, Duration),
     unaffected: Vec<u16>,
     since: Instant,
@@ -82,8 +83,9 @@ fn check_first_write(
 mod tests {
     use super::*;
 
-    /// A majority that acknowledges its first write too late breaks the promise, and so does one that acknowledges
-    /// none. A shorter fault proves nothing, and a host that starved the replicas excuses them.
+    /// A majority that acknowledges its first write too late breaks the promise, and so does a majority that
+    /// acknowledges no write. A fault that is shorter than the limit proves nothing, and a host that starved the
+    /// replicas of CPU or disk time excuses them.
     #[test]
     fn a_majority_must_serve_soon() {
         let since = Instant::now();

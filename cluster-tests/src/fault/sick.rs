@@ -17,7 +17,7 @@ use crate::starvation::Canary;
 
 /// The time within which another replica must lead.
 const HANDOVER_LIMIT: Duration = Duration::from_secs(10);
-/// The longest wait for the handover, even on a starved host.
+/// The longest wait for the handover, even on an overloaded host.
 const HANDOVER_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The number of elections that are allowed in each started minute.
 const ELECTIONS_PER_MINUTE: u64 = 1;
@@ -35,7 +35,7 @@ pub struct Sick {
     since: Instant,
     /// The highest Raft term before the fault.
     term: Option<u64>,
-    /// The shim's count of delayed syncs before the fault.
+    /// The number of syncs that the shim (the library that injects disk faults) had delayed before the fault.
     delayed_before: u64,
     /// The number of handovers because of a slow disk that were logged before the fault.
     handovers_before: usize,

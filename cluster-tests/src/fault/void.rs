@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
-    /// The run needs the fault shim or the previous build, and it is not available.
+    /// The run needs the library that injects disk and clock faults, or the previous build, and that is not available.
     MissingTool,
     /// The harness could not use a file, a socket or a process of its own.
     HarnessError,
@@ -17,7 +17,7 @@ pub enum Cause {
     NoEffect,
     /// A fault destroyed every copy of the data, which no system survives.
     NoCopyLeft,
-    /// The clients made too few of the requests that a promise is about.
+    /// The clients made too few of the requests that a guarantee under test is about.
     TooLittleLoad,
 }
 

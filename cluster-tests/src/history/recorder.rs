@@ -1,4 +1,5 @@
-//! [`Recorder`]: collects a [`History`] from the many tasks that send requests and read watches.
+//! [`Recorder`]: collects a [`History`], the record of all that clients saw, from the many tasks that send requests and
+//! read watches.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -89,7 +90,8 @@ impl Recorder {
         self.shared.history().transactions.push(Transaction { operation: Some(operation), revisions });
     }
 
-    /// Records a new epoch that did not begin before `begun`.
+    /// Records that an operator has recovered the control plane with a possible loss of writes (a new epoch), no
+    /// earlier than `begun`.
     pub fn epoch(&self, begun: Instant, revision: Revision) {
         let begun = begun.saturating_duration_since(self.shared.began);
         let begun = u64::try_from(begun.as_micros()).unwrap_or(u64::MAX);

@@ -80,7 +80,7 @@ impl Caller {
         Ok(request.body(fill(body)?))
     }
 
-    /// Sends the steps one after the other with [`Caller::send_politely`], and keeps the variables from their answers.
+    /// Sends the steps one after the other with [`Caller::send_politely`], and stores the variables from their answers.
     pub(super) async fn run_steps(&mut self, steps: &[Case]) -> Result<()> {
         for step in steps {
             for index in 0..step.times.unwrap_or(1) {
@@ -99,7 +99,8 @@ impl Caller {
         Ok(prepared)
     }
 
-    /// Sends a case, and retries while the replica is busy. Returns the variables that the case keeps.
+    /// Sends a case, and retries while the replica is busy. Returns the variables that the case extracts from the
+    /// answer.
     pub(super) async fn send_politely(&self, case: &Case) -> Result<Variables> {
         until("the expected answer", || async {
             let (status, answer) = self.exchange(case).await?;
@@ -130,7 +131,7 @@ impl Caller {
     }
 }
 
-/// Fails unless the answer is the expected one. Returns the variables that the case keeps from it.
+/// Fails unless the answer is the expected one. Returns the variables that the case extracts from the answer.
 fn check_answer(case: &Case, status: StatusCode, answer: &str) -> Result<Variables> {
     let expected = case.status.unwrap_or(200);
     ensure!(status == expected, "expected {expected}, got {status}: {answer:.400}");

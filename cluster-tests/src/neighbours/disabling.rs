@@ -1,5 +1,5 @@
-//! The last phase of the noisy-neighbour test: the offending tenants fill the replica's pool of memory for request
-//! bodies, and the operator sees the alarm and disables them. Their open streams and uploads must then end.
+//! The last phase of the noisy-neighbour test: the abusive tenants (*offenders*) fill the replica's *pool* of memory
+//! for request bodies, and the operator sees the alarm and disables them. Their open streams and uploads must then end.
 
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;

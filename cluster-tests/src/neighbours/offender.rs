@@ -1,4 +1,6 @@
 //! [`Offender`]: a noisy tenant, which sends huge, frequent and slow requests. Every answer but 500 is acceptable.
+//!
+//! A *case* is a template of a request. A *history* is a series of writes that makes objects costly to read.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -108,8 +110,8 @@ impl<'a> Offender<'a> {
     /// Sends all cases, and returns their responses unread.
     pub(super) async fn leave_unread(&self, cases: &[Case]) -> Result<Vec<Response>> {
         let requests = self.prepare_cases(cases.iter().filter(|case| case.announce.is_none())).await?;
-        // Small requests go first: once the tenant has used up its share of a pool, further requests may not reach
-        // their handlers.
+        // Small requests go first: once the tenant has used up its part of a resource that the replica shares among
+        // tenants, further requests may not reach their handlers.
         let (few, many): (_, Vec<_>) = requests.into_iter().partition(|(_, case)| case.copies.is_none() && !case.large);
         let (streams, others) = many.into_iter().partition(|(_, case)| case.status == Some(101));
 

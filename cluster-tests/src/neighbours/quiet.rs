@@ -37,8 +37,8 @@ pub(super) struct QuietTenant {
 }
 
 impl QuietTenant {
-    /// Starts to send each request once in every `interval`. The tenant has its own thread, so that the offenders'
-    /// clients do not delay it.
+    /// Starts to send each request once in every `interval`. The tenant has its own thread, so that the clients of the
+    /// noisy tenants do not delay it.
     pub(super) fn start(caller: &Caller, cases: BTreeMap<String, Case>, interval: Duration) -> Result<Self> {
         let counts = cases.keys().cloned().chain([WATCH.to_owned()]).map(|name| (name, 0)).collect();
         let (record, changes) = watch::channel(Record { counts, ..Record::default() });

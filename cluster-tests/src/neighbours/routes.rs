@@ -1,5 +1,5 @@
 //! Collects all routes of a replica, from its OpenAPI document, its discovery and lists of paths, and finds the routes
-//! that no case of the noisy-neighbour test requests.
+//! that no *case* (a template of a request) of the noisy-neighbour test requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,6 @@
-//! Runs the noisy-neighbour test. In each phase the offending tenants use the routes in one abusive way, while the
-//! quiet tenant's requests are measured and must all succeed.
+//! Runs the noisy-neighbour test. In each phase the noisy tenants (*offenders*) use the routes in one abusive way,
+//! while the requests of a well-behaved *quiet tenant* are measured and must all succeed. A *case* is a template of a
+//! request, with its expected answer.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -112,8 +113,8 @@ impl<'a> NeighboursRun<'a> {
         let mut beside = vec![self.run_phase("large-writes", try_join_all(writes)).await?];
         beside.extend(self.use_routes(&offenders).await?);
 
-        // The cases must still get their answers. If a request had destroyed the ids or credentials of other cases,
-        // those would have been harmless.
+        // The cases must still get their expected answers. If a request had destroyed the ids or credentials that other
+        // cases use, those cases would have put no load on the replica.
         let checks = offenders.iter().enumerate();
         let checks =
             checks.map(|(index, offender)| check_answers(&offender.caller, plan.select_items(&table.cases, index)));

@@ -1,5 +1,5 @@
 //! [`Service`]: the control plane of the noisy-neighbour test, with capped memory and a bucket for backups. Tenants are
-//! set up on it.
+//! set up on it, among them the noisy ones (*offenders*).
 
 use std::path::PathBuf;
 
@@ -67,7 +67,7 @@ impl Service {
 
         let token_file = self.cluster.directory().join(format!("{name}.token"));
         std::fs::write(&token_file, caller.expand("{join_token}")?)?;
-        // The taint keeps away the Pods that cases create.
+        // The taint keeps the Pods that the test's requests create off this node.
         let mut flags = ["--name=sample", "--node-taint=reserved:NoSchedule"].map(str::to_owned).to_vec();
         flags.extend([caller.expand("--cluster={cluster}")?, format!("--join-token-file={}", token_file.display())]);
         let agent = self.cluster.start_agent(name, flags)?;

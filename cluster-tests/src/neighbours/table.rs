@@ -1,6 +1,6 @@
 //! [`Table`]: the requests of all tenants in the noisy-neighbour test, read from the YAML files in
 //! `cluster-tests/neighbours/`. A *polite* request is one that is sent on its own and retried while the replica is
-//! busy.
+//! busy. The *offenders* are the noisy tenants, and the *quiet tenant* is the one that must not suffer from them.
 
 use std::collections::BTreeMap;
 
@@ -68,7 +68,8 @@ pub(super) struct Case {
     pub(super) body: Option<String>,
     /// Variables that have another value in this case.
     pub(super) with: Variables,
-    /// Requests that create the objects which this request consumes. The variables that they keep apply to this case.
+    /// Requests that create the objects which this request consumes. The variables that they set from their answers
+    /// apply to this case.
     pub(super) before: Vec<Self>,
 
     /// The status of the answer to a polite request. The default is 200.

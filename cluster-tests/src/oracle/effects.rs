@@ -1,5 +1,6 @@
-//! Compares writes with their effects. An *effect* is a change in the replay that gives an object a new value. Every
-//! write has a unique value, so the value identifies the write.
+//! Compares writes with their effects. The *replay* is the sequence of all changes, reconstructed from what watches
+//! showed. An *effect* is a change in the replay that gives an object a new value. Every write has a unique value, so
+//! the value identifies the write.
 //!
 //! A write has at most one effect, and none if it was refused. An acknowledged write has one. An effect without a write
 //! is a *phantom*.

@@ -1,5 +1,6 @@
-//! Falsifies correct histories, to test the oracle. Each [`Defect`] edits a history so that it looks as if a server had
-//! one particular bug, which the oracle must then detect.
+//! Falsifies correct histories, to test the oracle. A *history* is the record of all requests and watches of clients,
+//! and the *oracle* checks it for consistency. Each [`Defect`] edits a history so that it looks as if a server had one
+//! particular bug, which the oracle must then detect. A *frame* is one line of a watch's response.
 
 use quilt_test_support::Rng;
 
@@ -559,7 +560,7 @@ fn falsify_requests(run: &mut Run, defect: Defect, rng: &mut Rng) -> Option<()> 
 
         Defect::ListLacksOne => {
             let lists = find_operations(history, |operation| match &operation.outcome {
-                // The first lists are left alone, since the replay begins with one of them and trusts it.
+                // The first lists are left alone, since the oracle takes one of them, unchecked, as the initial state.
                 Outcome::Items { items, .. } => !items.is_empty() && operation.id > 10,
                 _ => false,
             });

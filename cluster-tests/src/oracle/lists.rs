@@ -1,5 +1,5 @@
-//! Checks the answers to lists. Each must return the replayed state at its revision, completely and in order, and all
-//! pages of a list must have the same revision.
+//! Checks the answers to lists. Each must return the state at its revision, as the *replay* has reconstructed it from
+//! watches, completely and in order. All pages of a list must have the same revision.
 
 use std::collections::BTreeMap;
 

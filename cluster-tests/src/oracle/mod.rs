@@ -57,7 +57,8 @@ pub(crate) fn check_with(bug: OracleBug, history: &History) -> Verdict {
         return check_epoch(bug, history, Findings::default());
     }
 
-    // Each epoch is checked on its own, and against the epoch before it.
+    // An operator begins a new epoch by recovering the control plane. Each epoch is checked on its own, and against the
+    // epoch before it.
     let mut verdict = Verdict::default();
     let mut before: Option<History> = None;
     for after in epochs::split(history) {

@@ -1,6 +1,7 @@
-//! Generates histories that are correct by construction, to test the oracle. A discrete-event simulation runs a simple
-//! store in virtual time. Its clients overlap, are refused or get no answer, and its watches break and resume. The
-//! oracle must accept these histories, and must reject them once they are falsified.
+//! Generates histories (records of clients' requests and watches) that are correct by construction, to test the
+//! *oracle*, which checks them for consistency. A discrete-event simulation runs a simple store in virtual time. Its
+//! clients overlap, are refused or get no answer, and its watches break and resume. The oracle must accept these
+//! histories, and must reject them once they are falsified.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};

@@ -8,6 +8,8 @@
 //! place that is not below its floor. That is always the best choice, since it leaves the most to later requests. If a
 //! request has no place left, the history is not linearizable. Only answers to clients raise the floor, and not the
 //! events of watches (see etcd's issue 19998).
+//!
+//! The *replay* is the sequence of all changes, reconstructed from a first list and from the watches that follow it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -46,7 +48,7 @@ pub(super) fn check(history: &History, replay: &Replay, bug: OracleBug, findings
     let mut all = FloorTracker::default();
     // A stale read only has to respect earlier reads through the same replica.
     let mut replicas: BTreeMap<u16, FloorTracker> = BTreeMap::new();
-    // Attempts with the same key are one request, which began with the first of them.
+    // Attempts with the same idempotency key are one request, which began with the first of them.
     let mut keyed: BTreeMap<&str, Floor> = BTreeMap::new();
     let ceilings = Ceilings::from_history(history);
     let mut answers: Vec<(Micros, Floor)> = Vec::new();
@@ -200,7 +202,7 @@ struct Ceilings {
 impl Ceilings {
     fn from_history(history: &History) -> Self {
         let writes = history.operations.iter().filter(|operation| operation.request.writes());
-        // Attempts with the same key may return what an earlier one has created.
+        // An attempt with the same idempotency key as an earlier one may return what that attempt has created.
         let writes = writes.filter(|operation| !matches!(operation.request, Request::Create { key: Some(_), .. }));
         let made = writes.filter_map(|operation| match &operation.outcome {
             Outcome::Object(seen) if seen.revision > 0 => {
@@ -397,7 +399,7 @@ fn find_places(replay: &Replay, operation: &Operation, deletions: &Deletions, fi
             let timeline = replay.timeline(object.collection);
             if seen.revision > 0 {
                 let span = timeline.span(&object.name, seen.revision);
-                // Versions from before the replay are checked by what replaced them.
+                // A version from before the replay is checked by the change that replaced it, which ends its span.
                 return span.map_or(Places::Anywhere, |span| Places::Within(vec![span]));
             }
             find_places_with_value(timeline, &object.name, |value| value == seen.value)
@@ -434,7 +436,8 @@ fn find_places(replay: &Replay, operation: &Operation, deletions: &Deletions, fi
                 check_precondition(timeline, operation, &object.name, revision, Some(*expected), findings);
             }
             check_presence(timeline, operation, &object.name, revision, findings);
-            // Attempts with the same key share one effect, and only the first one must have begun before it.
+            // Attempts with the same idempotency key share one effect, and only the first attempt must have begun
+            // before that effect.
             Places::Made(revision)
         }
         (request, Outcome::Refused { code, reason }) => find_places_of_refusal(replay, request, *code, reason),

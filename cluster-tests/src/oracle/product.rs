@@ -141,7 +141,8 @@ impl ClusterState {
     }
 
     fn update_pod(&mut self, revision: Revision, uid: String, pod: &Pod, findings: &mut Findings) {
-        // Binding removes the mark `replaces` from a Pod, but the Pod still replaces the other one.
+        // Binding removes the annotation `replaces` from a Pod, but the Pod still replaces the Pod that the annotation
+        // named.
         let known = self.pods.get(&uid).and_then(|known| known.replaces.clone());
         let replaces = pod.replaces.clone().or(known);
         let before = self.pods.insert(uid, Pod { replaces, ..pod.clone() });

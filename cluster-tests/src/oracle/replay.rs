@@ -253,8 +253,8 @@ pub(crate) fn whole(history: &History, collection: u16) -> impl Iterator<Item = 
     streams.flat_map(|stream| stream.connections.iter().map(|connection| (stream.id, connection)))
 }
 
-/// Begins a timeline with the oldest list that a watch follows. A watch that outlived its epoch may follow a list that
-/// is not part of this history; such a list is ignored.
+/// Begins a timeline with the oldest list that a watch follows. After an operator has recovered the control plane (a
+/// new epoch), a watch may still follow a list from before, which is not part of this history. Such a list is ignored.
 fn add_first_list(history: &History, collection: u16, timeline: &mut Timeline) {
     let lists = whole(history, collection).filter_map(|(_, connection)| match connection.start {
         Start::AfterList(list, revision) => Some((revision, history.operation(list)?)),

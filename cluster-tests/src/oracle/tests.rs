@@ -1,5 +1,8 @@
-//! Tests of the oracle: it accepts correct histories, even where clients got no answers, and the right check rejects
-//! each kind of defect.
+//! Tests of the oracle, which checks a *history* (the record of clients' requests and watches) for consistency. It
+//! accepts correct histories, even where clients got no answers, and the right check rejects each kind of defect.
+//!
+//! The *replay* is the oracle's reconstruction of all changes, from a first list and from watches. An operator begins a
+//! new *epoch* by recovering the control plane, which may lose writes.
 
 use proptest::prelude::{ProptestConfig, any, prop_assert, proptest};
 use quilt_test_support::Rng;
@@ -81,8 +84,8 @@ proptest! {
     }
 }
 
-/// A watch or a page that is refused as too old is a violation, unless an operator has begun a new epoch meanwhile,
-/// after its revision and before the refusal.
+/// A watch or a page that is refused as too old is a violation, unless an operator has begun a new epoch after the
+/// requested revision and before the refusal.
 #[test]
 fn a_new_epoch_excuses_older_positions() {
     for defect in [Defect::EarlyExpiry, Defect::EarlyExpiryOfPages] {
@@ -209,8 +212,8 @@ fn a_retry_after_an_unknown_outcome_may_find_its_own_work() {
     assert!(check(&without).found.contains_key("Refusal"), "nothing was there");
 }
 
-/// A compare-and-set that lost against a deletion may be refused with 409 although there is no object, even long before
-/// there is one again. It is wrong if the expected version was still there.
+/// A compare-and-set that lost against a deletion may be refused with 409 although the object does not exist, even long
+/// before it is created again. The refusal is wrong if the expected version was still there.
 #[test]
 fn a_lost_race_against_a_deletion_may_be_a_conflict() {
     let builder = |until: Micros| {
@@ -410,9 +413,9 @@ fn tokens_admit_as_many_as_they_say() {
     assert!(check(&builder.history).found.contains_key("Token"), "three admitted");
 }
 
-/// A token of sixty seconds admits nodes in that time, and refuses them afterwards. It is wrong to admit one after the
-/// end or to refuse one long before it, whatever clocks do. In between, where a clock may be 10 % too fast or too slow,
-/// both are correct. While the control plane stands still, its time may do so too.
+/// A token of sixty seconds admits nodes in that time, and refuses them afterwards. It is wrong to admit a node after
+/// the expiry or to refuse one long before it, whatever clocks do. Near the expiry, since a clock may be 10 % too fast
+/// or too slow, both answers are correct. While the control plane acknowledges no writes, its clock may stand still.
 #[test]
 fn tokens_expire_on_time() {
     const SECOND: Micros = 1_000_000;
@@ -666,8 +669,8 @@ fn a_request_from_before_the_first_list_may_have_found_what_it_lacks() {
     assert!(verdict.found.contains_key("StaleRead"), "{verdict}");
 }
 
-/// A watch may notice the end of its epoch only after the next one has begun. The replay of the next one still begins
-/// with a list of that epoch.
+/// A watch may notice the end of its epoch only after the next epoch has begun. The replay of the next epoch still
+/// begins with a list from that next epoch.
 #[test]
 fn a_watch_that_outlives_its_epoch_does_not_begin_the_next_replay() {
     let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);

@@ -1,5 +1,6 @@
-//! [`Verdict`]: the result of the oracle. It has the violations, grouped by the [`Promise`] that they break, and
-//! [`Counts`] of how much was checked, since a verdict over too little proves nothing.
+//! [`Verdict`]: the result of the oracle, which checks what clients saw for consistency. It has the violations, grouped
+//! by the [`Promise`] that they break, and [`Counts`] of how much was checked, since a verdict over too little proves
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
@@ -23,7 +24,7 @@ pub enum Promise {
     G3,
     /// A watch is complete, ordered, atomic and without duplicates.
     G4,
-    /// A watch resumes on any replica. It gets a 410 only for revisions outside the window.
+    /// A watch resumes on any replica. It gets a 410 only for revisions that are older than the retained history.
     G5,
     /// A join token with k uses admits at most k nodes.
     G6,
@@ -188,7 +189,7 @@ pub struct Counts {
     pub expired: u64,
     /// Connections of watches that were refused for another reason, or broke.
     pub broken: u64,
-    /// Changes in the replay.
+    /// Changes that the oracle has reconstructed from watches.
     pub changes: u64,
     /// Revisions at which the invariants of Pods, Nodes and Deployments were checked.
     pub invariants: u64,

@@ -1,5 +1,5 @@
-//! The oracle's checks of watches, with one validator in each file. Each compares recorded connections with the replay,
-//! which is the oracle's reconstruction of all changes.
+//! The checks of watches in the oracle (the consistency checker), with one validator in each file. Each compares
+//! recorded connections with the *replay*, which is the oracle's reconstruction of all changes.
 //!
 //! A connection is reduced to an [`Observed`]: where it started, what it delivered in order, and which revision it
 //! claims to have reached. An [`Expected`] is the event that the watch's selector makes of a replayed change. Each

@@ -1,6 +1,6 @@
 //! The watch check `WindowHonest`: a watch gets 410 Gone only for a revision that is older than the promised window of
-//! history or belongs to an older epoch, and gets no other permanent refusal. If a watch silently starts too late
-//! instead, events are missing, which other checks find.
+//! history or belongs to an older *epoch* (the time before an operator recovered the control plane), and gets no other
+//! permanent refusal. If a watch silently starts too late instead, events are missing, which other checks find.
 
 use super::Observed;
 use crate::history::{End, History, Line, Micros, Operation, Outcome, Page, Request, Revision, Start};

@@ -1,5 +1,8 @@
 //! The load of Kubernetes clients: they create, update, patch, delete, read and list `ConfigMaps`. They share a few
 //! names, so that their requests conflict.
+//!
+//! A *step* is one action of a client. A *stage* is a part of a run with its own objects and its own *history*, the
+//! record of its requests and watches.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,5 +1,6 @@
-//! [`Meter`]: measures the rate and the latency of a load. Latency counts from when a step was due, so that a cluster
-//! that hangs shows as latency and not as missing load (which avoids coordinated omission).
+//! [`Meter`]: measures the rate and the latency of a load. A *step* is one action of a client. Latency counts from when
+//! a step was due, so that a cluster that hangs shows as latency and not as missing load (which avoids coordinated
+//! omission).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};

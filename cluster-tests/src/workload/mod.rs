@@ -311,7 +311,8 @@ impl Load {
         self.shared.meter.ended()
     }
 
-    /// Records a new epoch that did not begin before `begun`.
+    /// Records that an operator has recovered the control plane with a possible loss of writes (a new epoch), no
+    /// earlier than `begun`.
     pub fn epoch(&self, begun: Instant, revision: u64) {
         self.shared.stage().recorder.epoch(begun, revision);
     }

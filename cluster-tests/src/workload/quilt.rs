@@ -1,5 +1,8 @@
 //! The load of clients of the Quilt API. They create workloads with idempotency keys and repeat requests until they get
 //! an answer, update and delete workloads, and use join tokens for more nodes than allowed.
+//!
+//! A *step* is one action of a client. A *stage* is a part of a run with its own objects and its own *history*, the
+//! record of its requests and watches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +45,8 @@ const CLUSTER: &str = "cluster";
 /// The key under which a stage remembers the index of its workloads.
 const COLLECTION: &str = "collection";
 
-/// Returns the request that creates a stage's cluster. It has addresses for many nodes, and they never time out.
+/// Returns the request that creates a stage's cluster. The cluster has addresses for many nodes, and its nodes never
+/// time out.
 pub(super) fn cluster(stage: &Stage) -> Value {
     json!({"name": format!("oracle-{}", stage.tag), "pod_cidr": "10.0.0.0/12", "node_cidr_prefix": 26,
         "node_timeout_secs": 3600})
@@ -65,7 +69,8 @@ pub(super) fn watch(stage: &Stage, sessions: &[Session], made: &Value, rng: &mut
 }
 
 /// Lets the first nodes join and become ready, and creates a workload that runs on them. Clients update this workload
-/// and never delete it. That ensures that bound Pods get replaced, which are transactions that the oracle checks.
+/// and never delete it. That ensures that bound Pods get replaced. Each replacement is a transaction with several
+/// changes, which the consistency checker needs to see.
 pub(super) async fn begin(stage: &Stage, session: &Session, rng: &mut Rng) {
     let (Some(cluster), Some(collection)) = (stage.recall(CLUSTER), stage.recall(COLLECTION)) else { return };
     let Ok(collection) = collection.parse() else { return };

@@ -1,5 +1,7 @@
 //! The load of a rollout: a Deployment that is scaled and updated all the time while agents run its Pods. All changes
 //! of its Pods, `ReplicaSets` and Nodes are watched.
+//!
+//! A *stage* is a part of a run with its own objects and its own record of requests and watches.
 
 use std::sync::Arc;
 

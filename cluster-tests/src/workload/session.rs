@@ -1,5 +1,5 @@
 //! [`Session`]: one client of a load, with its connections to every replica. It records each request once with its
-//! outcome; a retry is another request.
+//! outcome in the *history*, which is later checked for consistency; a retry is another request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -186,7 +186,7 @@ impl Session {
     }
 }
 
-/// Shortens a body that has no reason, to stand in for one.
+/// Shortens the body of an error that has no `reason`, to be recorded in place of the reason.
 fn summary(body: &Value) -> String {
     body.to_string().chars().take(120).collect()
 }

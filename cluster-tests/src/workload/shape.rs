@@ -1,5 +1,5 @@
-//! [`Shape`]: extracts from an object what the history records of it: its identity, the value that a client wrote, and
-//! the fields for invariants.
+//! [`Shape`]: extracts from an object what the *history* (the record of all that clients saw) keeps of it: its
+//! identity, the value that a client wrote, and the fields for invariants.
 
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,5 +1,8 @@
 //! [`Stage`]: one part of a load, with its own objects and its own history. All its objects are watched, and at its end
 //! everything is listed once more. A long run is a sequence of stages, so that its memory does not grow.
+//!
+//! The *history* records all requests and watches for the *oracle*, the consistency checker. A *step* is one action of
+//! a client. A *pinned* watch always uses the same replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

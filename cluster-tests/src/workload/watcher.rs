@@ -65,7 +65,7 @@ pub(super) struct Watcher {
     recording: Recording,
     plan: WatchPlan,
     rng: Rng,
-    /// The highest revision that the watch has reached, which the stage reads.
+    /// The highest revision that the watch has reached. The load reads it to wait until the watch has caught up.
     position: Arc<AtomicU64>,
     /// True at the end of the run, when slow readers must catch up.
     hurry: watch::Receiver<bool>,

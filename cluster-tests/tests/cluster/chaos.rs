@@ -100,7 +100,8 @@ async fn expect_pass(test: &str) -> Result<()> {
 /// Runs an outage with a planted bug, which must break this promise.
 async fn find(planted: Planted, promise: Promise) -> Result<()> {
     let setting = Setting { planted: Some(planted), ..setting()? };
-    // The observed nodes talk to the first leader, so they keep working when a follower is cut off.
+    // The nodes whose Pods must not be evicted talk to the first leader, so they keep working when a follower is cut
+    // off.
     static SCENARIO: Scenario = Scenario {
         name: "planted",
         shows: "A planted bug is found.",
@@ -309,7 +310,7 @@ async fn processes_without_the_shim_are_void() -> Result<()> {
     ensure!(matches!(why[..], [Void { cause: Cause::MissingTool, .. }]), "{why:?}");
     ensure!(why[0].detail.contains("runs without the fault shim: is the binary linked statically?"), "{why:?}");
 
-    // The program finds that out before it begins a run.
+    // The program `chaos` finds out that the shim is not loaded before it begins a run.
     let out = tempfile::tempdir()?;
     let mut program = Command::new(env!("CARGO_BIN_EXE_chaos"));
     program.args(["--scenario", "disk-full", "--out"]).arg(out.path());

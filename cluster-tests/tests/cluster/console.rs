@@ -195,7 +195,7 @@ async fn a_token_stands_for_its_key() -> Result<()> {
     Ok(())
 }
 
-/// Calls every route that the OpenAPI document has for tenants.
+/// Calls every route that the OpenAPI document has for tenants, with an operator's key that has the role `view`.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_who_views_gets_no_secret_of_a_tenant() -> Result<()> {
     const VALUE: &str = "c3dvcmRmaXNo";

@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 const SEED: u64 = 1;
 /// A process may grow by this many times the bytes that a case sends, which include all that it stores.
 const MULTIPLE: usize = 32;
-/// The growth that is allowed on top of that. It is about twice what a body with the most values takes.
+/// The growth that is allowed on top of `MULTIPLE`. It is about twice the memory that a request body with the most JSON
+/// values takes.
 const ALLOWANCE: usize = 160 << 20;
 /// Each process can allocate at most this much more memory than at its start.
 const CAP: usize = 3 << 30;
@@ -459,7 +460,7 @@ async fn run(tenant: &Tenant, node: Option<&Node<'_>>, steps: &[Step]) -> Result
     Ok(())
 }
 
-/// Sends the body with the most values to each route of the Quilt API that takes a body.
+/// Sends a body with as many JSON values as possible to each route of the Quilt API that takes a body.
 async fn send_small_values(cluster: &Cluster, meter: &mut MemoryMeter) -> Result<()> {
     let tenant = Tenant::create(cluster.tenants(&[1])?, &json!({})).await?;
     let node = tenant.register("plain").await?;
@@ -482,7 +483,8 @@ async fn send_small_values(cluster: &Cluster, meter: &mut MemoryMeter) -> Result
             let body = small_values(4_000_000);
             let expected = match operation["tags"][0].as_str() {
                 _ if ["joinReplica", "logIn"].iter().any(|id| operation["operationId"] == *id) => "status 401",
-                // These take files, and the path names no repository.
+                // These routes take files of a restic repository, and the path in the request names no existing
+                // repository.
                 _ if template.contains("/restic/") => "status 404",
                 Some("replicas" | "certificates" | "backups") => "status 413",
                 _ => "status 400",

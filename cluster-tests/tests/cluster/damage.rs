@@ -69,8 +69,8 @@ async fn flush(cluster: &Cluster, id: u16) -> Result<()> {
 }
 
 /// The tables of a stopped follower's state are corrupted, and with them its own snapshot, which shares these files. At
-/// its next start the follower reports the damage, sets the state aside, gets a new state from a peer and serves the
-/// same data as the other replicas. This happens once more after its tables are deleted.
+/// its next start the follower reports the damage, moves the damaged state out of the way, gets a new state from a peer
+/// and serves the same data as the other replicas. This happens once more after its tables are deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_state_is_replaced() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -262,8 +262,8 @@ async fn a_follower_recovers_from_a_full_disk() -> Result<()> {
     Ok(())
 }
 
-/// Waits until a replica reports no alarm. A replica that was down stays an alarm until all other replicas have heard
-/// from it.
+/// Waits until a replica reports no alarm. The alarm about a replica that was down lasts until all other replicas have
+/// heard from that replica.
 async fn wait_for_no_alarm(cluster: &Cluster, id: u16) -> Result<()> {
     cluster.wait_for_status(id, "there is no alarm", |status| status["alarms"] == json!([])).await.map(drop)
 }

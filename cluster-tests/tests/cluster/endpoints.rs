@@ -55,7 +55,7 @@ fn list_replica_addresses(cluster: &Cluster, ids: &[u16]) -> Result<BTreeSet<Str
 }
 
 /// The Service has the addresses of all replicas, from the first request to a new cluster on. The address of a killed
-/// replica, follower or leader, is removed within its lease and returns with the replica.
+/// replica, follower or leader, is removed when its lease expires, and is added again when the replica returns.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_replica_leaves_the_service() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;

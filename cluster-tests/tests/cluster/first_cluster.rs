@@ -41,7 +41,7 @@ const FUNCTIONS: &str = r#"refused() { local code=0; "${@:3}" &> said || code=$?
 pub(crate) enum Step {
     /// Runs the commands of a page. The second field selects a part by its anchors, or is empty.
     Follow(&'static str, &'static str),
-    /// Runs a script, which is the second field. The first is the claim that the script checks.
+    /// Runs a script, which is the second field. The first is the statement that the script checks.
     Check(&'static str, &'static str),
 }
 use Step::{Check, Follow};

@@ -19,7 +19,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 /// The time in which a replica must notice that it has no majority. It needs six seconds; the rest is for a busy host.
 const NOTICED_WITHIN: Duration = Duration::from_secs(30);
 
-/// What happens to the two other replicas, as the survivor sees it.
+/// What happens to the two other replicas, as seen by the *survivor*, the replica that the test observes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Killed,
@@ -178,8 +178,8 @@ cases! {
     a_follower_that_is_cut_off: CutOff, Followed;
 }
 
-/// One lost voter is an alarm on both other replicas, which stay ready. A follower that restarts alone does not report
-/// the replica of its stored vote as the leader.
+/// The loss of one voter raises an alarm on both other replicas, which stay ready. A follower that restarts alone does
+/// not report the replica that it last voted for as the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_voter_is_an_alarm() -> Result<()> {
     let (mut cluster, leader) = start().await?;
@@ -257,7 +257,7 @@ async fn a_reverted_replica_saves_its_state_and_refuses_connections_until_its_re
     let data = cluster.replica(1)?.data_dir.clone();
     std::fs::write(data.join("log/REVERTED"), "by a test")?;
 
-    // An offline command sets the log aside, and the operator deletes it.
+    // An offline command moves the log to `damaged-log`, and the operator deletes that directory.
     cluster.operator(&["recover", "collect", "--data-dir", &data.to_string_lossy()]).await?;
     std::fs::remove_dir_all(data.join("damaged-log"))?;
 

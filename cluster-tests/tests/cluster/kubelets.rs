@@ -68,7 +68,7 @@ async fn nginx_is_served_while_replicas_fail() -> Result<()> {
     run(&Plan { faults, fault: Duration::ZERO, full_stop, afterwards: Duration::ZERO }).await
 }
 
-/// Every state outlasts the time after which a silent kubelet's node is not ready.
+/// Each fault and each period of the plan outlasts the time after which a silent kubelet's node is not ready.
 #[tokio::test]
 #[ignore = "takes a quarter of an hour; needs root, nodes"]
 async fn nginx_is_served_through_long_outages() -> Result<()> {
@@ -88,7 +88,8 @@ async fn hosts_leave_nothing_behind() -> Result<()> {
     let find = || std::process::Command::new("find").args(["/sys/fs/cgroup", "-name", name]).output();
     ensure!(!find()?.stdout.is_empty(), "{name} is not found");
 
-    // The end of a killed test looks the same to the hosts. A cgroup can be removed only after its last process.
+    // For the hosts, this drop is the same as the end of a killed test. A cgroup can be removed only after its last
+    // process has ended, so its absence shows that no process is left.
     drop(hosts);
     ensure!(find()?.stdout.is_empty(), "{name} is left");
     Ok(())

@@ -188,7 +188,8 @@ async fn survive(cluster: &mut Cluster, fault: Fault, victim: u16, route: &str) 
         through_next.get(path).await?.expect(200).context("a restarted proxy knows the replicas")
     };
 
-    // Helm waits for Pods, which run only if the agent works: the nodes of earlier rounds are gone.
+    // Helm waits for Pods, which run only if this call's agent works: the nodes of earlier calls of this function are
+    // gone.
     let helm = format!("{helm} shop-{name}");
     tokio::try_join!(kubectl, command_line, proxied, user.expect(&helm, "done"))?;
 

@@ -40,8 +40,8 @@ fn are_pending(placements: &[Value]) -> bool {
     placements.iter().all(|placement| placement["state"] == "pending" && placement["node_id"].is_null())
 }
 
-/// Placements wait for a first node, stay on a draining one until there is another, and wait again when that is removed.
-/// They keep their ids, also when their Pod is deleted.
+/// Placements wait for a first node, stay on a draining node until there is a second node, and wait again when the
+/// second node is removed. They keep their ids, also when their Pod is deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn placements_wait_for_a_node() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
@@ -83,7 +83,7 @@ async fn placements_wait_for_a_node() -> Result<()> {
     let deleted = names().await?.pop().context("a Pod")?;
     tenant.next().delete(&format!("{pods}/{deleted}")).await?.expect(200)?;
     until("another Pod is in its place", || async {
-        // A poll of the node's placements confirms that it has stopped the Pods that the list lacks.
+        // By polling its placements, the node confirms that it has stopped the Pods that are no longer in the list.
         first.assigned().await?;
         let names = names().await?;
         ensure!(names.len() == 2, "{names:?}");
@@ -97,8 +97,8 @@ async fn placements_wait_for_a_node() -> Result<()> {
     Ok(())
 }
 
-/// The placements of a silent node move after its timeout. When it is back, it is ready, but has none of them. An applied
-/// Deployment gets there without any further request.
+/// The placements of a node without heartbeats move after its timeout. When the node is back, it is ready, but has none
+/// of them. The Pods of an applied Deployment reach a node without any further request.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_node_loses_its_placements() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;

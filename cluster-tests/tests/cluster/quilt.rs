@@ -180,7 +180,7 @@ async fn nodes_work_from_their_first_heartbeat() -> Result<()> {
         ensure!(states == ["registered", "ready"], "{states:?}");
     }
 
-    // The timeout has served its purpose, and must not strike the new nodes.
+    // The short timeout has served its purpose, and must not expire for the new nodes.
     let patient = json!({"node_timeout_secs": 3600});
     cluster.admin(1)?.patch(&format!("/api/admin/clusters/{}", tenant.id), &patient).await?.expect(200)?;
     tenant.run("everywhere", NODES).await?;
@@ -308,7 +308,7 @@ async fn a_manifest_is_applied_as_a_whole() -> Result<()> {
         let stored = (there.get(&objects).await?.expect(200)?, there.get(&definition).await?.expect(200)?);
         ensure!(stored.0["items"].as_array().map(Vec::len) == Some(25), "{}", stored.0);
 
-        // Once another definition is established, the controller of definitions has had its turn for the first one too.
+        // Once a later definition is established, the controller of definitions has processed the first definition too.
         let mut other = stored.1.clone();
         other["metadata"] = json!({"name": "others.example.com"});
         other["spec"]["names"] = json!({"plural": "others", "kind": "Other"});

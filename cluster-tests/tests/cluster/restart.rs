@@ -1,6 +1,7 @@
 //! Tests `quiltd operator restart`, which restarts replicas and agents one by one (a *roll*), and `quiltd operator
-//! finalize`, which ends a hold of the feature level. All processes are of this release; `upgrade.rs` tests these
-//! commands across two releases.
+//! finalize`, which lets the feature level rise after an upgrade has held it back. The *feature level* is a replicated
+//! number that switches new behaviour on. All processes are of this release; `upgrade.rs` tests these commands across
+//! two releases.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};

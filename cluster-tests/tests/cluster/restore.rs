@@ -56,8 +56,9 @@ async fn wait_for_voters(client: &Client, expected: &[u64]) -> Result<()> {
     client.wait_until("all replicas vote", "/api/admin/status", |status| voters(status) == expected).await.map(drop)
 }
 
-/// All replicas are lost. One is restored on another address, and two join at the addresses of the lost ones. The CA, the
-/// admin key, the Secrets, a service account's token, the shared name and the agent work as before.
+/// All replicas are lost. One is restored on another address, and two join at the addresses of the lost ones. The CA,
+/// the admin key, the Secrets, a service account's token, the DNS name that all replicas share and the agent work as
+/// before.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]
 async fn a_backup_and_the_root_key_are_enough() -> Result<()> {

@@ -202,7 +202,8 @@ fn other_systems_get_a_list_of_packages() -> Result<()> {
     Ok(())
 }
 
-/// The quick form asks for nothing but compilers, and the full form goes on without the rest.
+/// The quick form of `scripts/test` asks for nothing but compilers, and the full form goes on without the other
+/// programs.
 #[test]
 fn programs_of_tests_are_optional() -> Result<()> {
     let machine = Machine::with_compilers()?.with("python3", "exit 1")?;

@@ -74,7 +74,7 @@ async fn a_program_in_a_pod_uses_the_api() -> Result<()> {
     let count = wait_for_count(&cluster, follower, before + 3).await?;
     wait_for_count(&cluster, follower, count + 3).await?;
 
-    // A token for a program outside of the cluster works on every replica, and ends on all of them at once.
+    // A token for a program outside of the cluster works on every replica, and becomes invalid on all of them at once.
     let token = kubectl.run(&["create", "token", "counter", "--duration=10m"]).await?.trim().to_owned();
     let with_token = |id: u16| cluster.admin(id).map(|client| client.with(Credential::Bearer(token.clone())));
     for id in cluster.running() {

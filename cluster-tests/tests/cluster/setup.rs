@@ -123,7 +123,7 @@ async fn a_reload_applies_the_log_level_and_survives_a_wrong_file() -> Result<()
     run(&[FIRST_REPLICA, script]).await
 }
 
-/// The service's user could not open files that belong to root.
+/// Commands that root runs must not leave files that belong to root, since the service's user could not open them.
 #[tokio::test]
 #[ignore = "needs root, kubectl"]
 async fn commands_of_root_leave_the_data_to_its_owner() -> Result<()> {

@@ -79,7 +79,7 @@ async fn a_tenant_runs_again_under_another_leader() -> Result<()> {
     Ok(())
 }
 
-/// A name can stand for several clusters, and `--now` never guesses.
+/// A name can stand for several clusters, and `--now` never guesses which of them is meant.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_of_deleted_clusters_are_resolved() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;

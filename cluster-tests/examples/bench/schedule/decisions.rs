@@ -57,7 +57,7 @@ pub(crate) fn run(hosts: usize, pods: usize, report: &mut dyn FnMut(&str)) -> Re
     let mut judged = Vec::new();
     for (number, (app, chosen)) in decided.iter().enumerate() {
         let Some(chosen) = chosen else {
-            // The trace has room for all Pods, so the goal for this count is 0.
+            // The made-up cluster has room for all Pods, so the goal for this count is 0.
             unplaced += 1;
             continue;
         };

@@ -1,4 +1,5 @@
 //! [`Case`]: the measurements of the Kubernetes API benchmark, and the names of the rows that each adds to the result.
+//! A *slice* is a few seconds of load on one set of servers.
 
 use super::super::case::{
     self, Case as Size, Quantity, client_cpu_us, cpu_us, matches, p50, p99, per_second, quantities,
@@ -9,9 +10,9 @@ use super::super::load::Work;
 /// What a case measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum What {
-    /// New `ConfigMaps`, compared with puts.
+    /// New `ConfigMaps`, compared with puts in etcd.
     Create,
-    /// GET of a `ConfigMap`, compared with linearizable reads.
+    /// GET of a `ConfigMap`, compared with linearizable reads in etcd.
     Get,
     /// New objects of a kind whose schema has rules, compared with `ConfigMaps`.
     Rules,
@@ -23,13 +24,13 @@ pub enum What {
     Clone,
     /// LIST of many objects.
     List,
-    /// A client beside another one that writes and uses hostile schemas.
+    /// A client's latency while another client writes and uses schemas that are costly to validate.
     Hostile,
-    /// A client beside floods of another tenant.
+    /// A client's latency while another tenant floods the replica with requests.
     Floods,
     /// Many kinds with large schemas.
     LargeKinds,
-    /// A client beside a backup.
+    /// A client's latency while a backup is taken.
     Backup,
 }
 

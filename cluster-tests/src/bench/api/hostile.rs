@@ -3,6 +3,8 @@
 //!
 //! The schemas are as expensive as the control plane accepts, or a little more. It refuses the latter, which takes time
 //! as well.
+//!
+//! A *slice* is a few seconds of the measured client's reads, either alone or while the hostile client runs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -2,6 +2,8 @@
 //! of etcd on the same host, by the servers' CPU time, with the same clients as in the benchmark of the store.
 //!
 //! A case without a counterpart in etcd is compared with something simpler on the same replicas, or is only measured.
+//!
+//! A *case* is one measurement, and adds *rows* to the table of results. A *side* is one of the two things compared.
 
 pub mod backup;
 pub mod case;
@@ -43,7 +45,7 @@ pub struct Plan {
     pub hostile: usize,
     /// The number of kinds with large schemas.
     pub large_kinds: usize,
-    /// The size of floods, in percent of the full one.
+    /// The size of the request floods that one tenant sends, in percent of their full size.
     pub flood_percent: usize,
     /// How much data is added to the state before it is backed up.
     pub backup_mib: u64,

@@ -1,8 +1,9 @@
-//! Decides whether the samples of a churn run level off, or show a leak. This module does no I/O.
+//! Decides whether the samples of a churn run level off, or show a leak. In a *churn run*, objects are created and
+//! deleted for hours while their number stays the same. This module does no I/O.
 //!
-//! The first half of a run is not judged: Events gather for an hour, and history, log and deleted clusters reach their
-//! limits earlier. The *level* of a quarter is a quartile of its samples. A leak raises both quartiles, and noise
-//! mostly moves one.
+//! The first half of a run is not judged: Kubernetes Events accumulate for an hour, and the history, the Raft log and
+//! deleted clusters reach their retention limits earlier. The *level* of a quarter of the run is a quartile of its
+//! samples. A leak raises both the lower and the upper quartile, and noise mostly moves only one.
 
 use std::fmt;
 

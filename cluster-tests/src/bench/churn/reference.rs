@@ -1,5 +1,5 @@
-//! [`Reference`]: an empty control plane beside the churn run, which shows how much CPU time idling costs on this host
-//! at the moment.
+//! [`Reference`]: an empty control plane that shows how much CPU time idling costs on this host at the moment. It runs
+//! during the *churn run*, a test for leaks that creates and deletes objects for hours in another control plane.
 //!
 //! The CPU time of a wake-up depends on what else the machine does, and differs by a third from hour to hour. Two
 //! control planes that are measured together agree within a few percent.

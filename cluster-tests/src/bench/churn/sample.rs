@@ -1,4 +1,5 @@
 //! [`Sample`]: the memory, disk space, file descriptors and CPU time that one replica uses in a pause of the churn run.
+//! The *churn run* is a test for leaks, which creates and deletes objects for hours.
 
 use std::collections::BTreeMap;
 use std::fmt;

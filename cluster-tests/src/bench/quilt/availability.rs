@@ -63,7 +63,7 @@ impl Availability {
 mod tests {
     use super::*;
 
-    /// A node that is ready again counts as well, and so does a placement that is gone.
+    /// A node that has become ready again in between still counts as lost, and so does a placement that is gone.
     #[test]
     fn what_came_back_was_lost() {
         let availability = |since: &str, node: &str| Availability {

@@ -317,7 +317,7 @@ impl Fleet {
         self.polling.shutdown().await;
     }
 
-    /// Suspends the heartbeats while `work` is measured. The work must end long before a node counts as silent.
+    /// Suspends the heartbeats while `work` is measured. The work must end long before the node timeout expires.
     pub async fn rest<T>(&mut self, work: impl AsyncFnOnce(&mut Self) -> T) -> T {
         self.resting.send_replace(true);
         let done = work(self).await;
@@ -380,7 +380,7 @@ impl Fleet {
     }
 }
 
-/// Sends a node's heartbeats. Those that were due during a rest or a failure are skipped.
+/// Sends a node's heartbeats. Those that were due while heartbeats were suspended or failing are skipped.
 async fn keep_beating(
     node: Arc<Node>,
     first: Instant,

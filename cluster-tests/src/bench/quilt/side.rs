@@ -88,7 +88,7 @@ impl<'a> Side<'a> {
         say("starting three replicas");
         let servers = Servers::quiltd(program, &plan.under).await?;
         servers.settled().await?;
-        // The long timeout keeps nodes from counting as silent while others are measured.
+        // The long timeout keeps nodes from being marked as not ready while other nodes are measured.
         let fleet = Fleet::new(servers.cluster()?, &json!({"node_timeout_secs": 3_600})).await?;
         Ok(Self { plan, servers, fleet, values, say })
     }
@@ -401,8 +401,8 @@ impl<'a> Side<'a> {
         Availability::read(cluster, server, &self.fleet.tenant.id).await
     }
 
-    /// Kills the leader while all nodes are alive. Once the nodes could have been taken for silent, counts the nodes
-    /// and placements that have changed.
+    /// Kills the leader while all nodes are alive. Once the node timeout could have expired, counts the nodes and
+    /// placements that have changed.
     async fn kill_the_leader(&mut self) -> Result<()> {
         let leader = self.servers.settled().await?;
         let cluster = self.servers.cluster()?;

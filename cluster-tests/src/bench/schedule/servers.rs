@@ -35,8 +35,8 @@ impl Part {
 const REPLACED_AMONG: [usize; 3] = [100, 1_000, 10_000];
 /// The number of Pods that are replaced in each.
 const REPLACED: usize = 15;
-/// The pause after each replacement. The controller of large Endpoints pauses for a second after both of their writes,
-/// and no two replacements may share a write.
+/// The pause after each replacement. A replacement causes two writes of the Endpoints object, and for large Endpoints
+/// the controller pauses for a second after each write. No write may cover two replacements.
 const REPLACED_INTERVAL: Duration = Duration::from_millis(2_200);
 /// The sizes of the two Deployments whose start is measured.
 const FEW: usize = 100;
@@ -60,7 +60,7 @@ pub(super) async fn measure(plan: &Plan, part: Part, say: &mut dyn FnMut(&str)) 
     let servers = Servers::quiltd(None, &plan.under).await?;
     servers.settled().await?;
 
-    // The long timeout keeps nodes from counting as silent while others are measured.
+    // The long timeout keeps nodes from being marked as not ready while other nodes are measured.
     let fleet = Fleet::new(servers.cluster()?, &json!({"node_timeout_secs": 3_600})).await?;
     let cluster = servers.cluster()?;
     let clients = cluster.ids().into_iter().map(|id| tenant(cluster, id)).collect::<Result<Vec<_>>>()?;
@@ -144,8 +144,8 @@ impl Side<'_> {
         Ok(())
     }
 
-    /// Deletes Pods of the Deployment of this size, each after the successor of the last is ready. Returns the CPU time
-    /// per Pod.
+    /// Deletes Pods of the Deployment of this size, each after the replacement of the previous Pod is ready. Returns
+    /// the CPU time per Pod.
     async fn measure_replacement(&mut self, pods: usize) -> Result<f64> {
         (self.say)(&format!("replacing {REPLACED} of {pods} Pods"));
         let path = format!("{}/pods", self.path("api/v1"));

@@ -1,5 +1,5 @@
 //! The cases of the comparison with upstream Kubernetes: what each needs to be prepared, and what it does in one
-//! measured slice.
+//! *slice*, which is one short measurement of one *side* (quiltd or upstream).
 
 use std::time::Instant;
 

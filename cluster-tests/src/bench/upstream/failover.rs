@@ -1,5 +1,8 @@
 //! The cases of the comparison with upstream Kubernetes that measure the loss of the leader with a large state, and the
 //! cost of many clusters.
+//!
+//! A *slice* is one short measurement of one *side* (quiltd or upstream). A *host* is one of three groups of processes
+//! that are killed together.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +41,8 @@ pub(super) async fn prepare_clusters(side: &mut Side) -> Result<()> {
     Ok(())
 }
 
-/// Creates a slice's share of the clusters. Upstream has only one: it gets namespaces, and has no figure.
+/// Creates the clusters of one slice. Upstream is a single cluster, so it gets namespaces instead, and reports no
+/// figure.
 pub(super) async fn create_clusters(side: &Side, slice: usize) -> Result<Vec<Figure>> {
     let count = ((side.sizes.clusters + slice) / side.sizes.pairs).max(1);
     let create = |_| async {
@@ -74,7 +78,7 @@ pub(super) async fn measure_idle_clusters(side: &Side, slice: usize) -> Result<V
     ])
 }
 
-/// Kills the host that leads, creates a Deployment through another one, and then starts the first again.
+/// Kills the host that leads, creates a Deployment through another host, and then restarts the killed host.
 pub(super) async fn measure(side: &mut Side, slice: usize) -> Result<Vec<Figure>> {
     let host = side.plane.find_leader().await?;
     let kill = |side: &mut Side| side.plane.kill(host);
@@ -104,7 +108,7 @@ async fn deploy(
     first(side)?;
     within(LIMIT, "a Deployment is created", || async {
         let reply = side.client(server).post(DEPLOYMENTS, &deployment).await?;
-        // An attempt without an answer may have created it.
+        // An earlier attempt that got no answer may have created the Deployment.
         ensure!([201, 409].contains(&reply.status.as_u16()), "{}", reply.body);
         Ok(())
     })

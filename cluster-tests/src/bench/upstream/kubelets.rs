@@ -1,8 +1,8 @@
 //! The case of the comparison with upstream Kubernetes that simulates kubelets. Each watches its own Pods, and writes
 //! what a kubelet writes.
 //!
-//! A slice is the work of ten seconds, done as fast as the servers can. It is not paced in real time, since upstream
-//! could not keep up on two CPUs.
+//! A *slice* is one measurement. It does the kubelets' work of ten seconds, as fast as the servers can. It is not paced
+//! in real time, since upstream could not keep up on two CPUs.
 
 use std::cell::RefCell;
 

@@ -10,7 +10,8 @@ pub(super) fn pod_name(number: usize) -> String {
     format!("pod-{number}")
 }
 
-/// Returns a timestamp for a slice. Its value does not matter, since servers go by when they see it change.
+/// Returns a timestamp that differs for each slice (one short measurement). Its value does not matter, since servers
+/// only note when they see it change.
 fn time(slice: usize) -> String {
     format!("2026-01-01T00:{:02}:{:02}Z", slice / 60 % 60, slice % 60)
 }

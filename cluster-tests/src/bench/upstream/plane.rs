@@ -78,7 +78,8 @@ impl Plane {
         let plan = Plan { directory: Some(directory.path().to_owned()), ..Plan::default() };
         match programs {
             Programs::Quiltd(program) => {
-                // Without a program the start would also wait until the replicas have published their addresses.
+                // The program is named explicitly, since otherwise the harness would also wait until the replicas have
+                // published their addresses.
                 let program = Some(program.clone().map_or_else(binary::quiltd, Ok)?);
                 Box::pin(Self::start_quiltd(Plan { program, ..plan }, directory)).await
             }

@@ -282,8 +282,8 @@ impl<'a> Actor<'a> {
         Ok(replies)
     }
 
-    /// Ends the back-off of upstream's controllers. Each owner gets a write to its `managedFields`, which are not
-    /// compared.
+    /// Ends the back-off of upstream's controllers. Each object that a controller reconciles, such as a Deployment,
+    /// gets a write to its `managedFields`, which are not compared.
     pub(super) async fn nudge_owners(&self) -> Result<()> {
         for kind in NUDGED_KINDS.split(' ') {
             for (path, object) in self.locate(&Selector::parse(kind)?)? {
@@ -340,7 +340,7 @@ impl<'a> Actor<'a> {
         let status = json!({"status": {"conditions": build_node_conditions(node)}});
         self.scene.patch(&format!("/api/v1/nodes/{name}/status"), MERGE_PATCH, &status).await?.expect(200)?;
 
-        // Until upstream has looked at the node again, it takes back the readiness of its Pods.
+        // Until upstream has looked at the node again, it keeps marking the node's Pods as not ready.
         self.stage.wait_for_pulses(4).await;
         self.start_kubelet(&name)
     }

@@ -1,6 +1,6 @@
-//! [`Kubelets`]: stands in for the kubelets of one run of a scenario. No container runs. The scripted kubelets only
-//! report the status of Pods, and remove Pods that are terminating. A Pod's state follows from words in its image's
-//! name, unless a step of the scenario sets it.
+//! [`Kubelets`]: stands in for the kubelets while a scenario of the controllers' comparison is played. No container
+//! runs. The scripted kubelets only report the status of Pods, and remove Pods that are terminating. A Pod's state
+//! follows from words in its image's name, unless a step of the scenario sets it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

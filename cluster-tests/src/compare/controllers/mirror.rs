@@ -240,8 +240,8 @@ impl Mirror {
         Facts::collect(subjects)
     }
 
-    /// Returns the subject of the fact that an Event is. Returns `None` for an Event of the scheduler about a state
-    /// that has passed, since another scheduler may never have seen that state.
+    /// Returns the name under which an Event is listed in the facts. Returns `None` for an Event of the scheduler about
+    /// a state that has passed, since another scheduler may never have seen that state.
     fn describe_event(&self, event: &Value) -> Option<String> {
         let object = &event["involvedObject"];
         let reason = text(&event["reason"]);

@@ -250,8 +250,8 @@ impl Comparison {
         self.root.join(FILES).join(format!("{area}.txt"))
     }
 
-    /// Reads the recordings of these runs, and of their scenarios' variant `allow`, to which they refer. A recording of
-    /// an earlier form of a scenario is left out.
+    /// Reads the recordings of these runs, and also that of each scenario's variant `allow`, to which the other
+    /// recordings refer. A recording of an earlier form of a scenario is left out.
     fn load_recording(&self, runs: &[Run]) -> Result<Recording> {
         let mut recording = Recording::default();
         if matches!(self.reference, Reference::Live { .. }) {

@@ -118,7 +118,7 @@ impl Normaliser {
         words.join("-")
     }
 
-    /// Returns the name by which findings and selectors know the object with this metadata or reference.
+    /// Returns the name by which reports and selectors refer to the object with this metadata or reference.
     pub(super) fn normalise_name(&self, kind: &str, metadata: &Value) -> String {
         let name = self.normalise_text(&text(&metadata["name"]));
         match metadata["namespace"].as_str() {

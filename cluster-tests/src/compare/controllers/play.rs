@@ -4,8 +4,9 @@
 //!
 //! On *upstream* (Kubernetes' own control plane), the facts are stored as checkpoints. On quiltd, a *replay* judges
 //! them against those checkpoints. Many runs share one control plane, a [`Stage`]. Its *pulses*, which are round trips
-//! through its controllers, measure time on a busy machine. A *hindrance* keeps the controllers from writing during
-//! some steps.
+//! through its controllers, measure time on a busy machine. A *hindrance* (a refusing or unavailable webhook, or a full
+//! quota) keeps the controllers from writing during some steps. A *finding* is one difference between quiltd and
+//! upstream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

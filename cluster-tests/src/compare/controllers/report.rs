@@ -69,8 +69,9 @@ impl Judge<'_> {
         judgement
     }
 
-    /// Returns the findings between two of upstream's own runs, which show that the scenario has a race. It compares
-    /// the steps that a hindered run has in common with the variant `allow`.
+    /// Returns the findings between two of upstream's own runs, which show that the scenario has a race. It compares a
+    /// hindered run, in which the controllers' writes fail during some steps, with the variant `allow`, in the steps
+    /// that the two have in common.
     pub(super) fn find_races(&self, run: &Run) -> Vec<(String, String)> {
         let (Variant::Hindered(..), Some([common @ .., _hindered, _recovery])) =
             (run.variant, self.recording.find(run))

@@ -61,7 +61,7 @@ pub(super) struct Scenario {
     pub placement: bool,
     /// Whether each run gets a control plane without other nodes.
     pub alone: bool,
-    /// Patterns of findings that upstream itself decides by a race.
+    /// Patterns of differences that can appear because upstream's own result depends on a race.
     pub racy: Vec<String>,
     /// A hash of everything in the scenario that decides upstream's result.
     #[serde(skip)]
@@ -113,8 +113,8 @@ pub(super) struct Step {
     pub hold: Vec<Hold>,
     /// Whether the order in which Pods are created and deleted is compared.
     pub ordered: bool,
-    /// Whether the hindering variants of the scenario hinder the controllers during this step. If no step says so,
-    /// webhooks hinder the last action, and the quota hinders the first.
+    /// Whether the controllers' writes fail during this step, in the variants of the scenario that hinder them with a
+    /// webhook or a full quota. If no step says so, webhooks hinder the last action, and the quota hinders the first.
     pub hit: bool,
 }
 

@@ -27,7 +27,7 @@ const REPLICAS_MAX: u64 = 5;
 /// Selects a Pod that runs. There may be none.
 const RUNNING_POD: &str = "Pod live status.phase=Running";
 
-/// The findings that upstream decides by a race.
+/// Patterns of differences that can appear because upstream's own result depends on a race.
 const RACY: [&str; 3] = [
     // The disruption controller may or may not see the instant between a Pod and its replacement.
     "Event PodDisruptionBudget web Normal NoPods: *",

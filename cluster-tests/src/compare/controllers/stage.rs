@@ -39,8 +39,8 @@ const EVENT_DELAY_MAX_MS: i64 = 2_000;
 
 const NODE_TIMEOUT_SECS: u64 = 20;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
-/// The node timeout of a stage that loses no node, whose nodes send no heartbeats. It is the longest timeout that
-/// quiltd allows.
+/// The node timeout of a stage on which no scenario makes a node fail. The nodes of such a stage send no heartbeats. It
+/// is the longest timeout that quiltd allows.
 const IDLE_NODE_TIMEOUT_SECS: u64 = 3_600;
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
@@ -224,7 +224,7 @@ impl Stage {
 
     /// Creates a Pod that fits no node, and waits until upstream's scheduler has said so.
     async fn probe_scheduler(&self, round: usize) -> Result<()> {
-        // A replay on quiltd knows the state that it waits for, so it does not need these writes.
+        // A run on quiltd waits for the state that upstream has recorded, so it does not need these writes.
         if !self.plane.is_upstream() {
             return Ok(());
         }

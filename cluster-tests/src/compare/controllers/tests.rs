@@ -1,4 +1,6 @@
-//! Shows that each check of the comparison can fail, and that what is random makes no difference.
+//! Shows that each check of the comparison of quiltd's controllers with those of Kubernetes can fail, and that what is
+//! random makes no difference. A *mirror* is the comparison's copy of a scenario's objects, and *facts* are the fields
+//! that it compares.
 
 use std::time::Duration;
 
@@ -125,7 +127,7 @@ fn only_what_is_random_is_normalised() {
         let pod = build_pod("ReplicaSet", &format!("web-{hash}-{suffix}"));
         mirror.apply("Pod", "ADDED", change(pod, &json!({"spec": spec})));
 
-        // The Pod has been looked at before the watch of ReplicaSets delivers.
+        // The mirror normalises the Pod before the watch has delivered the Pod's ReplicaSet.
         mirror.collect_facts();
         mirror.apply("ReplicaSet", "ADDED", json!({"metadata": {"name": format!("web-{hash}")}}));
         mirror.collect_facts()

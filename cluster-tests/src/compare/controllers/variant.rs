@@ -121,7 +121,7 @@ impl Run {
     }
 
     /// Returns the range of steps that are hindered: the step that the variant names, and its neighbours up to the
-    /// nearest waits for rest.
+    /// nearest points at which the scenario waits until nothing changes any more.
     pub(super) fn find_hindered_steps(&self) -> Option<RangeInclusive<usize>> {
         let Variant::Hindered(_, hit) = self.variant else { return None };
         let steps = &self.scenario.steps;

@@ -47,7 +47,8 @@ impl Corpus {
         (0..count).map(|number| build_mutant(&parents, seed, number)).collect()
     }
 
-    /// Returns the fields of a Pod's spec that no case sets, and that get no warning.
+    /// Returns the fields of a Pod's spec that no case sets, and for which quiltd gives no warning that it treats them
+    /// differently.
     pub(super) fn list_missing_fields(&self, root: &Path) -> Result<Vec<String>> {
         let types = Types::load(root)?;
         let differences = Differences::load(root)?;

@@ -195,7 +195,8 @@ async fn start_cluster(has_kubelet: bool) -> Result<(Hosts, Client)> {
     Ok((hosts, api))
 }
 
-/// Returns the fields of a Pod's spec that no case sets, and that get no warning either.
+/// Returns the fields of a Pod's spec that no case sets, and for which quiltd gives no warning that it treats them
+/// differently.
 pub fn list_missing_fields(root: &Path) -> Result<Vec<String>> {
     Corpus::load(root)?.list_missing_fields(root)
 }

@@ -116,8 +116,8 @@ impl Node {
                     let is_accepted = self.patch(&path, step).await?;
                     if is_accepted { text(&step["until"]) } else { "" }
                 }
-                // The deletion of a Pod that has ended repeats the last view. A kubelet reports either nothing more
-                // about such a Pod, or a passing step of its clean-up.
+                // For a Pod that had already ended, the stage of its deletion repeats the last view. A kubelet reports
+                // either nothing more about such a Pod, or a transient state of its clean-up.
                 Some(None) if views.last().is_some_and(view::has_ended) => {
                     self.api.delete(&path).await?.expect(200)?;
                     if let Some(last) = views.last() {
@@ -173,8 +173,8 @@ impl Node {
         Ok(events)
     }
 
-    /// Applies one step of a case to the Pod at `path`. Returns whether the API has accepted the patch, since a
-    /// mutant's patch may be invalid.
+    /// Applies one step of a case to the Pod at `path`. Returns whether the API has accepted the patch, since the patch
+    /// of a randomly combined case may be invalid.
     async fn patch(&self, path: &str, step: &Value) -> Result<bool> {
         let (key, value) =
             step.as_object().into_iter().flatten().find(|(key, _)| *key != "until").context("an empty step")?;

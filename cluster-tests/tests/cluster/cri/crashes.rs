@@ -49,7 +49,8 @@ pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
     let create = "kubectl apply -f pods.json";
     let ready = "kubectl wait --for=condition=Ready pods --all --timeout=3m";
 
-    // The first Pods leave behind what all Pods share, such as their image, so the baseline is taken after them.
+    // The first Pods leave behind what all Pods share, such as their image, so the baseline is taken after they are
+    // deleted.
     hosts.run(&format!("echo '{}' > pods.json; {create}; {ready}; kubectl delete pods --all", manifest())).await?;
     let before = until("the end of the first Pods", || async {
         let inventory = hosts.run_on(1, INVENTORY).await?;

@@ -31,7 +31,8 @@ const RESTART: &str = "sed -i 's/--runtime cri/& --force-vxlan --egress-limit-mb
 /// must not take that route for a conflict with the Pods' address range.
 const LEARN_MTU: &str = "busybox ping -c 2 -i 0.1 -W 1 -s 1470 $two || true; ip route show cache | grep -F $two";
 
-/// Claims, each with the script that checks it. `$one` and `$two` are the addresses of the Pods with these names.
+/// Statements about the network, each with the script that checks it. `$one` and `$two` are the addresses of the Pods
+/// with these names.
 const STEPS: [(&str, &str); 8] = [
     (
         "Pods reach each other with their own addresses, one way by VXLAN",

@@ -50,7 +50,7 @@ enum Step {
     TruncateFileInBucket,
     /// A file decays without a new size or time, and the user verifies the backups.
     DecayFileInBucket,
-    /// Leaves no room for a restore, but enough for the data that is kept.
+    /// Leaves no room for a restore, but enough to retain the data of deleted claims.
     NarrowDisk,
     FillDisk,
     FreeDisks,
@@ -89,7 +89,8 @@ const STORIES: [&[Step]; 6] = {
 /// the recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Situation {
-    /// The restored control plane has a deletion that was undone after its backup, and whose retention time is over.
+    /// The backup from which the control plane was restored has a pending deletion of data. That deletion was undone
+    /// after the backup, and its retention time is over.
     UndoneDeletionReturns,
     RestoreMeetsDamage,
     RestoreLacksRoom,

@@ -1,5 +1,6 @@
-//! Runs the manual's pages about the rehearsal of a restore, and about a restore with nothing but the bucket and the
-//! root key. The test of the page about a database calls this last, on its hosts.
+//! Runs the manual's pages about the *rehearsal* of a restore, which starts a second copy of the control plane from
+//! its backups, and about a restore with nothing but the bucket and the root key. The test of the page about a database
+//! calls this last, on its hosts.
 
 use anyhow::{Result, ensure};
 use cluster_tests::hosts::Hosts;

@@ -126,8 +126,8 @@ quiltd backup volume verify data-db-0
 await eval 'quiltd status | grep healthy'
 "#;
 
-/// Checks that a backup is marked if files change meanwhile, and that a pause of the application ends at its time
-/// limit.
+/// Checks that a backup is marked as `files-changed` if files change while it is taken, and that a pause of the
+/// application for a backup ends at its time limit.
 const MARK_BACKUPS: &str = r#"
 on_node "cd $data; touch busy; (while [ -e busy ]; do date > clock; sleep 0.05; done) < /dev/null &> /dev/null &"
 take | grep 'not of one moment: files changed'

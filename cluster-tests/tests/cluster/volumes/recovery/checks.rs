@@ -1,5 +1,9 @@
-//! The invariants that the recovery model checks after every step. They compare the real cluster (the *world*) with the
-//! expected state (the *ledger*). Lost data fails a check at once; every other invariant is retried until it holds.
+//! The invariants that the model-based test of the recovery of volumes checks after every step. They compare the real
+//! cluster (the *world*) with the expected state (the *ledger*). Lost data fails a check at once; every other invariant
+//! is retried until it holds.
+//!
+//! An application's data is a set of numbered files (*rows*). An *orphan* is a directory with data that no claim uses
+//! and that is not due for deletion.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{elements, items};

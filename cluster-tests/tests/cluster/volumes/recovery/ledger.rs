@@ -1,5 +1,7 @@
-//! [`Ledger`]: the expected state of the recovery model. It records which data has to be in which directory, derived
-//! only from the users' actions and never from the state of the control plane.
+//! [`Ledger`]: the expected state in the model-based test of the recovery of volumes. It records which data has to be
+//! in which directory, derived only from the users' actions and never from the state of the control plane.
+//!
+//! An application's data is a set of numbered files (*rows*). Each restore of the control plane begins a new *epoch*.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -19,8 +19,8 @@ use crate::volumes::agents::prepare_agent;
 /// The script that mounts the tmpfs, and then keeps its mount namespace alive.
 const HOLD_DISK: &str =
     r#"mkdir -p -m 700 "$0" && mount -t tmpfs -o size=64m,mode=700 tmpfs "$0" && echo mounted && exec cat"#;
-/// The free space of a narrow disk, 17.5 MiB. The agent deletes kept data when less than a quarter of the disk is free,
-/// and a restore has to leave 18 MiB.
+/// The free space of a disk with `Room::Narrow`, 17.5 MiB. The agent removes the retained data of deleted claims when
+/// less than a quarter of the disk is free, and a restore has to leave 18 MiB.
 const NARROW_BYTES: u64 = 35 << 19;
 /// The file that takes up space on the disk.
 const BALLAST: &str = ".ballast";

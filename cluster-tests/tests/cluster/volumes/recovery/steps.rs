@@ -1,5 +1,6 @@
-//! The steps of the recovery model. Each [`Step`] acts on the real cluster (`self.world`), and notes the expected
-//! result in `self.ledger`. An *orphan* is a directory with data that no claim uses and that is not due for deletion.
+//! The steps of the model-based test of the recovery of volumes. Each [`Step`] acts on the real cluster (`self.world`),
+//! and notes the expected result in `self.ledger`. An *orphan* is a directory with data that no claim uses and that is
+//! not due for deletion. An application's data is a set of numbered files (*rows*).
 
 mod backups;
 mod restores;
@@ -50,7 +51,7 @@ impl Model {
         }
     }
 
-    /// Chooses the last candidate half of the time, as the stories expect, and otherwise any.
+    /// Chooses the last candidate half of the time, as the test's fixed sequences of steps expect, and otherwise any.
     fn choose<T: Clone>(&mut self, candidates: &[T]) -> Option<T> {
         if self.rng.percent(50) { candidates.last() } else { self.rng.pick(candidates) }.cloned()
     }

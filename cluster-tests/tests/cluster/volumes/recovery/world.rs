@@ -1,5 +1,5 @@
-//! [`World`]: the real cluster that the recovery model acts on, with the requests and commands of its user. It has one
-//! replica whose clock can jump, two nodes, and a mock S3 bucket.
+//! [`World`]: the real cluster that the model-based test of volume recovery acts on, with the requests and commands of
+//! its user. It has one replica whose clock can jump, two nodes, and a mock S3 bucket.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -127,7 +127,8 @@ impl World {
     pub(super) async fn restore_control_plane(&mut self, file: &Path) -> Result<()> {
         self.cluster.kill(1).await?;
 
-        // The new epoch is the time of this command, so it needs the clock of the replica.
+        // A restore begins a new epoch, whose identifier is the time of this command. So the command needs the
+        // replica's shifted clock.
         let clock = self.cluster.shim(1)?.environment().map(|(name, value)| format!("{name}='{}'", value.display()));
         let line = format!(
             "{} quiltd backup restore '{}' --yes --data-dir '{}' --initial-cluster 1={}",

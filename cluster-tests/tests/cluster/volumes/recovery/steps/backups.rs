@@ -1,4 +1,5 @@
-//! The steps of the recovery model that take backups of claims, and that damage the files of their restic repositories.
+//! The steps of the model-based test of volume recovery that take backups of claims, and that damage the files of their
+//! restic repositories.
 
 use anyhow::{Context, ensure};
 use cluster_tests::cluster::{elements, text};
@@ -60,7 +61,8 @@ impl Model {
         let kind =
             if damage == Damage::Decay { "data" } else { *self.rng.one(&["data", "data", "index", "snapshots"]) };
         let mut keys = self.world.bucket.keys_with(&format!("/{}/{kind}/", newest.repository));
-        // The files are sorted by size, since their names differ in each run. The largest file contains rows.
+        // The files are sorted by size, since their names differ in each run. The largest file contains the
+        // application's data.
         keys.sort_by_key(|key| self.world.bucket.state().objects[key].len());
         let Some(key) = self.choose(&keys) else { return Ok(None) };
 

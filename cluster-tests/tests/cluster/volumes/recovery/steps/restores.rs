@@ -1,4 +1,5 @@
-//! The steps of the recovery model that restore a claim, from a backup or from the kept volume of a deleted claim.
+//! The steps of the model-based test of volume recovery that restore a claim, from a backup or from the retained volume
+//! of a deleted claim.
 
 use std::process::ExitStatus;
 
