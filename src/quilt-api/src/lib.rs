@@ -41,5 +41,6 @@ pub use self::volume_backups::overdue::ClaimSurvey;
 pub use self::volume_backups::store::{BackupStore, StoreAnswer, StoreItems, StoredFile, UnfinishedFile};
 pub use self::volume_backups::sweep::sweep_backups;
 
-/// The pools that this crate opens.
+/// The resource pools that this crate opens. Each pool limits the total use of one resource, and divides it among its
+/// users.
 pub const POOLS: &[quilt_shares::PoolSpec] = &[BACKUP_UPLOADS, BACKUP_TRANSFERS];

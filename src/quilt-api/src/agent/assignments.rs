@@ -1,5 +1,8 @@
 //! [`Assignments`]: builds the list of the Pods that a node has to run at one revision, each with its workload and its
 //! *materials* (the values that it takes from ConfigMaps and Secrets). The cost depends only on the Pods of this node.
+//!
+//! A *placement* is a Pod that is assigned to a node. The *owner* of a Pod is the object that controls it, such as a
+//! ReplicaSet.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -56,8 +59,8 @@ pub(super) struct BoundPod {
     stored: Bytes,
 }
 
-/// Ranks Pods that have the same placement id. A node gets only the highest: a terminating Pod, or else the newest. Of
-/// equal Pods it gets the first.
+/// Ranks Pods that have the same placement id. A node gets only the Pod with the highest rank: a terminating Pod, or
+/// else the newest. If the ranks are equal, it gets the first Pod.
 pub(super) const fn rank(terminating: bool, created_at: u64) -> u64 {
     if terminating { u64::MAX } else { created_at }
 }
@@ -225,7 +228,8 @@ fn placement(node: &StoredObject, bound: &BoundPod, workload: &RenderedWorkload)
 struct RenderedWorkload {
     id: String,
     document: Bytes,
-    /// The part that matters to a node, and goes into the entity tag. It lacks the status, which counts other replicas.
+    /// The part that matters to a node, and goes into the entity tag. It lacks the status, which also counts the
+    /// workload's other Pods.
     relevant: Arc<str>,
 }
 

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use tokio::time::Instant;
 
-/// The pause after a change, to return a burst of bindings at once.
+/// The delay after a change, so that Pods that are bound to the node in quick succession are returned in one response.
 pub(super) const SETTLE: Duration = Duration::from_millis(5);
 /// How long a response is delayed if only reports of the agent itself have changed its Pods. Otherwise a node that
 /// starts a hundred Pods would get a response after each report.
@@ -50,8 +50,8 @@ pub(crate) async fn wait_for_change(replica: &Replica, node: &Key, dependencies:
     }
 }
 
-/// Returns the prefixes to watch for these keys. For very many keys it is their resource in each namespace, because a
-/// watch takes far more memory than a key.
+/// Returns the prefixes to watch for these keys. For very many keys, there is only one prefix for each resource and
+/// namespace, because a watch takes far more memory than a key.
 fn prefixes_to_watch(keys: &[Key]) -> Vec<KeyPrefix> {
     if keys.len() <= WATCHES_MAX {
         return keys.iter().map(KeyPrefix::exact).collect();
@@ -129,8 +129,9 @@ mod tests {
 
     use super::*;
 
-    /// Changes that need action by the agent wake it at once: of Pods and the objects they refer to, of the spec of an
-    /// owner, and the deletion of its Node. A changed Pod status wakes it later, and the status of an owner never.
+    /// Changes that need action by the agent wake it at once: changes of Pods, of the objects they refer to and of the
+    /// spec of a Pod's owner, and the deletion of its Node. A changed Pod status wakes it later, and the status of an
+    /// owner never does.
     #[test]
     fn changes_are_classified_by_impact() {
         let record = |value: &Value| Some(Arc::new(Record { value: value.to_string().into(), ..Record::default() }));

@@ -81,7 +81,8 @@ impl FoundVolume {
     pub(super) fn read_claim(&self, view: &View) -> Result<[Arc<Value>; 2], Problem> {
         let read = |key: Key| view.get(&key)?.map(|record| store::parse(&key, &record)).transpose();
 
-        // The lookup that `find_claim` calls cannot fail, so a read error is kept aside.
+        // The lookup closure that `find_claim` calls cannot return an error, so a read error is saved here and returned
+        // afterwards.
         let mut failure = None;
         let found = find_claim(&self.pod.value, &self.source, &mut |kind, name| match read(referred_key(
             self.pod.key.cluster(),
@@ -103,7 +104,8 @@ impl FoundVolume {
     }
 }
 
-/// Gives a claim the size of its volume, unless that has grown again since the node has expanded it.
+/// Sets the capacity of a claim to the size of its volume, unless the volume has grown again since the node expanded
+/// it.
 pub(crate) async fn record_expansion(request: PodCall<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
     request.authenticate().await?;
     let VolumeSize { volume, bytes } = fields::read(body)?;

@@ -1,6 +1,7 @@
 //! [`HeartbeatBatcher`]: sends heartbeats of nodes to the leader in batches. The leader keeps them in memory.
 //!
-//! A batch has the nodes of all tenants, so it is sent by a task of its own, and is not charged to any one request.
+//! A batch has the nodes of all tenants, so it is sent by a task of its own, and its cost does not count against the
+//! limits of any one request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use tokio::time::Instant;
 use super::unchanged::Unchanged;
 use crate::response::refuse;
 
-/// How long a batch of fully handled heartbeats stays open. It is short, because others may wait for their changes.
+/// How long a batch of fully handled heartbeats stays open. It is short, because other clients may be waiting for what
+/// these heartbeats change.
 const OPEN_FOR: Duration = Duration::from_millis(25);
 /// How long a batch of unchanged heartbeats stays open. Nothing depends on them soon, and each batch asks the leader
 /// and a quorum, which costs far more than one more heartbeat in it.

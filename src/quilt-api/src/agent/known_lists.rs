@@ -1,4 +1,5 @@
-//! [`KnownLists`]: recognises a poll for placements whose answer the agent has already, without parsing any object.
+//! [`KnownLists`]: recognises, without parsing any object, that a node's agent polls for a list of its Pods
+//! (*placements*) that it has already.
 //!
 //! A list depends on the Pods of its node and on the records that they refer to. While all of these are at the same
 //! revisions, the list is the same. An owner such as a ReplicaSet changes its status with each of its Pods on any node,
@@ -64,8 +65,8 @@ impl KnownLists {
     /// Returns the list of `node` for `view`, or for a newer view. If the client has it already, it may lack its
     /// document.
     ///
-    /// Lists are built on other threads. Thousands are needed at once when the nodes of a lost replica arrive, or when a
-    /// ConfigMap of all nodes changes, and heartbeats must not wait behind them.
+    /// Lists are built on other threads. Thousands are needed at once when the nodes of a failed replica switch to this
+    /// one, or when a ConfigMap that all nodes use changes, and heartbeats must not wait behind them.
     pub(super) async fn list(
         self: &Arc<Self>,
         call: &Call<'_>,

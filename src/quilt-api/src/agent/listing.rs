@@ -171,7 +171,7 @@ pub(crate) struct Listings {
 
 impl Listings {
     /// Returns the listing of `node` for `view` or a newer view, and that view. It is built on worker threads, so that
-    /// heartbeats do not wait behind the nodes that arrive from a lost replica.
+    /// heartbeats are not delayed when all nodes of a failed replica switch to this one and ask for their listings.
     pub(super) async fn read(
         &self,
         call: &Call<'_>,

@@ -1,5 +1,6 @@
-//! [`Materials`]: renders, as JSON, what the Pods in a list of placements take from other objects: variables and files
-//! from ConfigMaps and Secrets, logins for registries, and the locations of claims.
+//! [`Materials`]: renders, as JSON, the *materials* of the Pods in the list that a node's agent gets. These are what
+//! the Pods take from other objects: variables and files from ConfigMaps and Secrets, logins for registries, and the
+//! locations of claims.
 //!
 //! Each object is read once, and each value is encoded once. A Pod that would make the list too large gets nothing, and
 //! the other Pods are not affected.
@@ -29,7 +30,8 @@ use crate::response::reply::Document;
 /// The maximum size of the materials of all Pods of a list, except the small ones. An agent of 0.3.0 reads at most 64
 /// MiB.
 const LIST_BYTES_MAX: usize = 44 << 20;
-/// Pods with materials up to this size draw on [`SMALL_SHARE_BYTES`], which large Pods cannot use up.
+/// Pods with materials up to this size count against a separate limit, [`SMALL_SHARE_BYTES`], which large Pods cannot
+/// use up.
 const SMALL_BYTES_MAX: usize = 128 << 10;
 const SMALL_SHARE_BYTES: usize = 16 << 20;
 
@@ -160,7 +162,8 @@ impl<'a> Materials<'a> {
     }
 
     fn resolve(&mut self, pod: &StoredObject, limit: usize) -> Result<Result<Resolved, TooLarge>, Problem> {
-        // The lookup that `resolve` calls cannot fail, so a read error is kept aside.
+        // The lookup closure that `resolve` calls cannot return an error, so a read error is saved here and returned
+        // afterwards.
         let mut failure = None;
         let find = |kind, name: &str| match self.find(kind, pod.namespace(), name) {
             Ok(source) => source,

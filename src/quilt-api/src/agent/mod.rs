@@ -53,7 +53,7 @@ use self::peers::Peers;
 use self::registration_batcher::Registrations;
 use self::unchanged::UnchangedHeartbeats;
 
-/// The maximum number of nodes whose last heartbeat and lists a replica remembers.
+/// The maximum number of nodes for which a replica remembers the last heartbeat and the last lists of Pods.
 const NODES_MAX: usize = 200_000;
 
 /// The indexes, caches and queues that one replica keeps in memory for the routes of agents.

@@ -1,6 +1,8 @@
 //! `GET .../revisions` and `GET .../objects`: an agent polls for the revisions of the objects that it needs, and then
 //! reads the objects that it lacks. So it gets each version of an object once, however many Pods refer to it, and from
 //! any replica.
+//!
+//! A node's *listing* has the ids and revisions of its Pods, and of the objects that they refer to.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,7 +75,8 @@ pub(crate) async fn list_revisions(
 
         tokio::time::sleep(SETTLE).await;
         let view = call.replica().read(Consistency::Stale, Duration::from_secs(1)).await?;
-        // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
+        // The local state may be stale, so an error on it may be wrong. End the wait: the next poll uses a linearizable
+        // view.
         let Ok(_) = call.agent(&view, cluster, node) else { break };
         let Ok((view, now)) = Box::pin(agents.listings.read(call, &agents.bound, &view, &key)).await else { break };
         from = view.revision();

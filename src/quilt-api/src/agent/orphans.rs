@@ -1,6 +1,7 @@
-//! `POST .../directories`: a node reports which directories of volumes it has. Where the state disagrees, as after a
-//! restore of the control plane, the Node gets an annotation that lists the *orphans*. Nothing is deleted or created
-//! because of it.
+//! `POST .../directories`: a node reports which directories of volumes it has. They may disagree with the stored
+//! PersistentVolumes, as after a restore of the control plane. The Node then gets an annotation that lists the
+//! *orphans*: directories without a volume, and volumes without a directory. Nothing is deleted or created because of a
+//! report.
 
 use std::collections::BTreeSet;
 

@@ -52,7 +52,8 @@ pub(crate) async fn list(
 
         tokio::time::sleep(SETTLE).await;
         let view = call.replica().read(Consistency::Stale, Duration::from_secs(1)).await?;
-        // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
+        // The local state may be stale, so an error on it may be wrong. End the wait: the next poll uses a linearizable
+        // view.
         let Ok(agent) = authenticate(&view) else { break };
         let Ok(now) = read_list(agent).await else { break };
         list = now;

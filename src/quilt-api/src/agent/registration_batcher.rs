@@ -1,8 +1,8 @@
 //! [`Registrations`]: registers nodes that join a cluster at the same time in one transaction.
 //!
-//! All of them change the same records: the remaining uses of the token, and the lowest free subnet. One by one, each
-//! would wait for the log entry of the one before it. All requests that wait for a transaction poll the same shared
-//! future, so a client that disconnects does not delay the other requests.
+//! All registrations change the same records: the remaining uses of the join token, and the lowest free subnet. One by
+//! one, each would wait for the log entry of the one before it. All requests that wait for a transaction poll the same
+//! shared future, so a client that disconnects does not delay the other requests.
 
 use std::collections::HashMap;
 use std::sync::Arc;

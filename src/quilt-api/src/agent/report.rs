@@ -1,5 +1,5 @@
 //! `POST .../placements/{p}/report`: an agent reports the state of a *placement*, one of the Pods on its node. The
-//! report goes into the Pod's status, and the end of a terminating Pod removes it.
+//! report goes into the Pod's status. A report that a terminating Pod has ended removes the Pod.
 
 use quilt_api_types::agents::PlacementReport;
 use quilt_kube_api::http::problem::Problem;

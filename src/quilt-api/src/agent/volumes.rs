@@ -1,5 +1,6 @@
 //! `POST .../volumes/{v}/creation` and `.../deletion`: an agent asks before it creates or deletes the directory of a
-//! PersistentVolume. The decision is a write to the volume, so it is true at that moment, and outlives the node's disk.
+//! PersistentVolume. The control plane grants this by writing to the PersistentVolume. So it grants nothing on an
+//! outdated version of the volume, and the decision survives the loss of the node's disk.
 //!
 //! The *handle* of a volume is the name of its directory. Its *mark* is an annotation which records that the directory
 //! was created, so that a lost directory is never replaced by an empty one.
@@ -73,8 +74,9 @@ pub(crate) async fn record_creation(
             check_original(view, &volume, source)?;
         }
 
-        // Only a volume that was provisioned for its claim may begin empty: any other names data that exists. Agents of
-        // 0.3.0 recorded no marks, so a volume that is older than its Node may have had data on an earlier host.
+        // Only a volume that was provisioned for its claim may begin empty: any other volume refers to existing data.
+        // Agents of 0.3.0 recorded no marks, so a volume that is older than its Node may have had data on an earlier
+        // host.
         let is_provisioned =
             directory.handle == name && name.strip_prefix("pvc-") == Some(volume.text(&["spec", "claimRef", "uid"]));
         let is_new = match directory.source {
@@ -97,8 +99,8 @@ pub(crate) async fn record_creation(
     Ok(Reply::ok(&written.await?.answer))
 }
 
-/// Checks that the source of a clone still has its volume. A clone is copied when its first Pod starts, and by then
-/// that volume may belong to another namespace.
+/// Checks that the claim from which a volume is cloned still has its own volume. The data is copied when the clone's
+/// first Pod starts, and by then the source volume may belong to another namespace.
 fn check_original(view: &View, clone: &StoredObject, source: &VolumeSource) -> Result<(), Problem> {
     let Some([name, claim]) = source.original.as_deref() else { return Ok(()) };
     let original = PERSISTENT_VOLUMES.get(view, clone.key.cluster(), "", name)?;
@@ -111,8 +113,8 @@ fn check_original(view: &View, clone: &StoredObject, source: &VolumeSource) -> R
 /// Deletes the volume if its data is still to be deleted. From then on it cannot be bound, and its finalizer keeps it until
 /// the directory is gone.
 pub(crate) async fn begin_deletion(call: &Call<'_>, cluster: &str, node: &str, name: &str) -> Result<Reply, Problem> {
-    // The read is linearizable. No precondition can notice a new volume with the same handle, so this replica must have
-    // seen all of them.
+    // The data must stay if another volume has the same handle. No precondition of the write can detect a new such
+    // volume, so this linearizable read makes sure that the replica has seen all volumes.
     call.read(|view| call.agent(view, cluster, node).map(drop)).await?;
     let epoch = call.replica().status().epoch;
 

@@ -1,5 +1,6 @@
-//! [`AddOn`]: a manifest that a replica applies to the built-in cluster. The same transaction records its version, so that
-//! neither a restart nor a replica with an older file takes a later change back.
+//! [`AddOn`]: a manifest that a replica applies to the built-in cluster. The same transaction records the manifest's
+//! version, so that the version is not applied again after a restart, or by a replica with an older file. That would
+//! undo later changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

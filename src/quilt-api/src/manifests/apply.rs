@@ -95,7 +95,7 @@ pub(super) async fn apply(call: &Call<'_>, body: &Body) -> Result<Reply, Problem
             return Err(ApplyError::Failed(Box::new(planned.report)));
         }
 
-        // A dry run commits only its report, under the same conditions.
+        // A dry run commits only its report, with the same preconditions as a real apply.
         let mut ops = if dry_run { Vec::new() } else { planned.ops };
         let shown = show(&planned.report, ApplyStatus::Succeeded);
         ops.push(put_report(&key, &shown));

@@ -79,7 +79,7 @@ pub(super) fn is_left_out(key: &Key, object: &Value, portable: &Value) -> bool {
             true
         }
         ("", "services") if (parts.namespace, parts.name) == API_SERVICE => true,
-        // A Kubernetes operator has created the object, and has copied the label from its owner.
+        // A Kubernetes operator has created the object, and has copied the application's label from the object's owner.
         _ => {
             !field::items(object, &["metadata", "ownerReferences"]).is_empty()
                 && !stored::is_applied(object)

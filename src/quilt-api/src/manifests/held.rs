@@ -1,8 +1,9 @@
 //! Finds the objects that pruning must spare.
 //!
-//! Pruning deletes the *surplus* objects of an application, which its manifest no longer has. A surplus object is
-//! *held* if deleting it would take other objects with it: a Namespace its content, a CustomResourceDefinition its
-//! objects, an owner its dependents.
+//! An *application* is the named set of objects that were applied from one manifest. Pruning deletes its *surplus*
+//! objects, which its manifest no longer has. A surplus object is *held*, and stays, if its deletion would cascade to
+//! other objects: from a Namespace to its content, from a CustomResourceDefinition to its objects, or from an owner to
+//! its dependents. Those other objects *hold* it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -162,8 +163,8 @@ fn containers(key: &Key) -> impl Iterator<Item = Key> + use<> {
     NAMESPACES.key(parts.cluster, "", parts.namespace).into_iter().chain(definition.ok())
 }
 
-/// Simulates garbage collection after the deletion of `deleted`. Returns each object that goes, with the member of
-/// `deleted` that causes this, or with `None` if all its owners are gone already.
+/// Simulates garbage collection after the deletion of `deleted`. Returns each object that would be collected, with the
+/// member of `deleted` that causes this, or with `None` if all its owners are gone already.
 fn dependents<'a>(
     members: &'a BTreeMap<Key, Member>,
     deleted: &BTreeSet<&'a Key>,

@@ -88,7 +88,8 @@ async fn parse_query(call: &Call<'_>, query: &str) -> Result<Query, Problem> {
     Query::parse(Some(query))
 }
 
-/// The size by which a thread is chosen for these requests. Visiting a whole cluster counts as the largest body.
+/// The size that these requests state when a worker thread is chosen for them. They may visit every object of a
+/// cluster, so they count as the largest possible request.
 const WEIGHT: usize = usize::MAX;
 
 /// Runs a request on a worker thread.

@@ -17,7 +17,7 @@ const TEXT_BYTES_MAX: usize = 128 << 20;
 
 pub(super) struct ExportOutput {
     format: Format,
-    /// The text of each object, with the rank of its kind.
+    /// The text of each object, with the rank of its kind, which is its position in the order of the output.
     documents: Vec<(usize, String)>,
     object_bytes: usize,
     text_bytes: usize,
@@ -49,7 +49,7 @@ impl ExportOutput {
         }
 
         self.documents.push((rank(kind), text));
-        // The response copies the text.
+        // The response will copy the text, so that allocation is counted against the request's resource limits now.
         Ok(allowance::charge_ahead(self.text_bytes)?)
     }
 

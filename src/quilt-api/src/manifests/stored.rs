@@ -1,5 +1,5 @@
-//! Finds the stored objects of applications: the objects with the label `quilt.sh/application`, except for those that
-//! controllers derive from them.
+//! Finds the stored objects of applications. An *application* is the named set of objects that were applied from a
+//! manifest: the objects with the label `quilt.sh/application`, except for those that controllers derive from them.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -28,7 +28,7 @@ const AGENT_CA: &str = "AgentCa";
 const OPERATOR_ERROR: &str = "OperatorError";
 const KUBERNETES_ERROR: &str = "KubernetesError";
 
-/// The operation whose requests and answers name a CA.
+/// The id of the heartbeat operation, whose requests and answers say which certificate authority their sender has.
 const HEARTBEAT: &str = "sendHeartbeat";
 const CA: &str = "X-Quilt-CA-SHA256";
 const CONTROL_PLANE: &str = "X-Quilt-Control-Plane";

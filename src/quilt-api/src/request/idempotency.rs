@@ -70,7 +70,7 @@ pub(crate) fn read_key<'a>(method: &Method, headers: &'a HeaderMap) -> Result<Op
 pub(crate) struct Scope<'a> {
     /// A tenant, a token, or the operator.
     pub(crate) principal: &'a str,
-    /// The tenant whose budget a record in the tenant range counts against.
+    /// The tenant whose storage budget the record counts against, if the record is in the tenant range.
     pub(crate) tenant: Option<&'a str>,
     pub(crate) path: &'a str,
     pub(crate) key: &'a str,
@@ -157,8 +157,8 @@ impl IdempotentRequest {
         if self.find(view)?.is_some() { Err(reused()) } else { Ok(()) }
     }
 
-    /// Checks that the key was not used for another cluster of the tenant. Each cluster has its own records, and the body
-    /// names the cluster.
+    /// Checks that the idempotency key was not used for another cluster of the tenant. This needs its own check if the
+    /// cluster is named in the body rather than the path, because each cluster has its own records.
     pub(crate) fn must_be_unused_elsewhere(&self, view: &View, tenant: &str, cluster: &str) -> Result<(), Problem> {
         for other in list_clusters(view, |other| other.tenant_id == tenant && other.id != cluster)? {
             let Some(key) = internal(&other.id, RECORDS, &self.name) else { continue };

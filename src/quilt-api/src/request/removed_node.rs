@@ -15,8 +15,9 @@ use crate::response::refuse;
 
 const ID_DIGITS: usize = 16;
 
-/// Returns the id by which nodes know this control plane. The id changes with a restore, and with an empty start under
-/// the same certificates, because in both cases nodes are missing that were never removed.
+/// Returns the id by which nodes know this control plane. The id changes with a restore from a backup, and when the
+/// control plane starts with an empty state but the same certificates. In both cases the state lacks nodes that were
+/// never removed.
 pub(crate) fn identify_control_plane(api: &Api) -> Option<String> {
     let built_in = directory::find(&api.replica.own_view(), ClusterId::built_in().as_str()).ok()??;
     let digest = Digest::from_plain(&format!("{} {}", api.id_and_epoch, built_in.cluster.created_at));

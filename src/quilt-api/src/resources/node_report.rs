@@ -313,7 +313,8 @@ pub(crate) fn apply_state(state: NodeState, node: &mut Value, now: &str) {
     match remembered {
         NodeState::Ready => {
             set_ready(node, "True", "AgentReady", "the agent reports ready", now);
-            // The node controller would do this a moment later. But a node that is shown as ready must take Pods.
+            // The node controller would remove these taints a moment later. But a node that is shown as ready must
+            // accept Pods at once.
             remove_taints(node, [well_known::TAINT_NOT_READY, well_known::TAINT_UNREACHABLE]);
         }
         NodeState::Registered => {

@@ -1,4 +1,5 @@
-//! `/api/clusters/{c}/placements`: lists the placements of a cluster.
+//! `/api/clusters/{c}/placements`: lists the placements of a cluster. A *placement* is one replica of a workload,
+//! backed by a Pod.
 
 use quilt_kube_api::http::problem::Problem;
 

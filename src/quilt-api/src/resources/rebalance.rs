@@ -37,8 +37,9 @@ pub(crate) async fn start(call: &Call<'_>, cluster: &str, id: &str) -> Result<Re
 
         let written = call.write(|view| {
             let (tenant, entry, workload) = find(view)?;
-            // A move that has begun since must not be counted again, so start over. The revision cannot detect this,
-            // because the status of a large workload changes all the time.
+            // If a move has begun since the scheduler counted, it would be counted twice, so start over. Comparing the
+            // Workload's revision is no way to detect this, because the status of a large workload changes all the
+            // time.
             if moves_left(&workload.value) != left {
                 return Ok(WritePlan::Unchanged(None));
             }

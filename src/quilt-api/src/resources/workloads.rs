@@ -31,7 +31,7 @@ use crate::response::reply::Reply;
 const NAMESPACE: &str = "default";
 /// How long a response waits for the scheduler.
 const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after a change, to handle a burst of bindings at once.
+/// The delay after a change, so that Pods that are bound in quick succession are handled together.
 const SETTLE: Duration = Duration::from_millis(10);
 
 #[cfg(test)]

@@ -93,7 +93,7 @@ impl Reply {
         self
     }
 
-    /// Adds the header that names, to a node, the control plane which has accepted it.
+    /// Adds the header that tells a node's agent the id of the control plane which has accepted its token.
     pub(crate) fn with_control_plane(self, control_plane: Option<String>) -> Self {
         Self { control_plane, ..self }
     }

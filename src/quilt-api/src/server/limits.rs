@@ -82,13 +82,14 @@ async fn admit_node(
     let limits = &call.api.limits;
     let purpose = if verb == AgentVerb::Heartbeat { Purpose::Heartbeat } else { Purpose::Other };
 
-    // The token of a usual heartbeat was valid a few seconds ago. It is checked again later, in one batch with the
-    // heartbeats of many other nodes.
+    // A usual heartbeat comes from a node whose last heartbeat was accepted, so its token was valid a few seconds ago.
+    // The token is checked again later, in one batch with the heartbeats of many other nodes.
     if quilt.is_usual_heartbeat(call, route, parts) {
         return limits.identify_agent(cluster, purpose).await;
     }
 
-    // The full check reads the Node, which can be large. So if the token is known, the gate learns the tenant first.
+    // The full check reads the Node, which can be large. So if the token is known, the tenant is named to the gate
+    // before that check, and the cost of the check counts for the tenant.
     let is_known = knows_node_token(call, cluster, node);
     if !is_known {
         check_sender(call, route, parts).await?;

@@ -230,8 +230,8 @@ impl Quilt {
         let method = &parts.method;
         let audit_event = call.audit_event;
 
-        // The sender of a usual heartbeat is not authenticated yet. If the heartbeat repeats the last one, a fast path
-        // handles it.
+        // The sender of a usual heartbeat (see `is_usual_heartbeat`) is not authenticated yet. If the heartbeat repeats
+        // the last one, a fast path handles it.
         let body = if self.is_usual_heartbeat(&call, &route, parts) {
             let body = match read_object(&self.api, body).await {
                 Ok(body) => body,

@@ -59,7 +59,8 @@ pub(super) async fn identify(
         Credential::JoinToken => token("join", JOIN_TOKEN_HEADER)?,
         Credential::NodeToken => token("node", NODE_TOKEN_HEADER)?,
         Credential::AdminKey => {
-            // A short-lived key must not get the replies that other keys got, because those can contain keys.
+            // A short-lived admin key must not get the recorded replies to other admin keys, because those replies can
+            // contain newly created keys.
             let (key, _) = call.check(|view| call.admin_key(view)).await?;
             if key.bound.is_some() { format!("operator:{}", key.id) } else { "operator".to_owned() }
         }

@@ -1,5 +1,5 @@
 //! Tests that writes of both APIs wait for an admission reviewer (a webhook or a policy), and store what it has
-//! answered.
+//! answered. A *question* asks the reviewer about one object in one *phase*, which is mutation or validation.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::server::Quilt;
 /// `bad`.
 #[derive(Debug, Default)]
 struct Stamper {
-    /// The number of questions in each round.
+    /// The number of questions in each call of the reviewer.
     rounds: Mutex<Vec<usize>>,
 }
 

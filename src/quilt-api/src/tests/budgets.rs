@@ -1,4 +1,5 @@
-//! Tests the operator's routes for budgets and the Pod Security floor, and the errors that a tenant at its budget gets.
+//! Tests the operator's routes for a tenant's *budget* (the limits on what it may store) and its Pod Security *floor*
+//! (the level that all its new Pods must meet). Also tests the errors that a tenant gets once its budget is used up.
 
 use quilt_api_types::tenants::PodSecurityLevel;
 use quilt_kube_api::store::directory;
@@ -83,7 +84,7 @@ async fn every_route_that_stores_something_is_bound() {
     plane.try_register("default", &join_token, super::registration("late")).await.refused(403, "BUDGET_EXCEEDED");
 
     let headers = [("X-Api-Key", plane.key.as_str()), ("Idempotency-Key", "k")];
-    // The 404 of this request would be recorded for its idempotency key, which needs room too.
+    // The 404 of this request would be recorded for its idempotency key, and that record counts against the budget too.
     plane.send("POST", "/api/clusters/none/reconcile", &headers, "").await.refused(403, "BUDGET_EXCEEDED");
 
     plane.ready(&node).await;

@@ -226,7 +226,8 @@ async fn keys_belong_to_principals() {
     assert_eq!(left, 0);
 }
 
-/// A reply is recorded for a day of cluster time. After that the same key makes a new request.
+/// A reply is recorded for a day of cluster time, the clock that leaders stamp on log entries. After that the same key
+/// makes a new request.
 #[tokio::test]
 async fn a_key_can_be_used_again_after_a_day() {
     const DAY_MS: u64 = 24 * 3600 * 1000;

@@ -1,4 +1,5 @@
-//! Tests the rate limits of tenants' keys and of nodes in the Quilt API.
+//! Tests the rate limits of tenants' keys and of nodes in the Quilt API. A *budget* here is the number of requests of
+//! one class, such as reads, that a sender may make in a period.
 
 use quilt_kube_api::access::authn::Digest;
 use quilt_kube_api::access::limits::Settings;
@@ -88,7 +89,8 @@ async fn the_dry_run_of_an_apply_counts_as_a_read() {
     }
 }
 
-/// A node that keeps rewriting large facts is counted and then refused. Other nodes are not.
+/// A node whose heartbeats keep changing large values in its Node object is counted and then refused. Other nodes are
+/// not.
 #[tokio::test]
 async fn heartbeats_that_write_much_are_counted() {
     let plane = limited(Settings { nodes: 2, ..Settings::for_new_control_plane() }).await;
@@ -121,8 +123,8 @@ async fn nodes_have_the_budget_of_kubelets() {
     assert_eq!(remaining(&peers), Some("9999"));
 }
 
-/// A new control plane gets its limits with the first tenant, and restricts the networks of nodes. An existing control
-/// plane, which has that tenant already, gets neither when it is upgraded.
+/// A new control plane gets its rate limits when its first tenant is created, and restricts the networks of nodes. An
+/// existing control plane, which has that tenant already, gets neither when it is upgraded.
 #[tokio::test]
 async fn existing_control_planes_get_no_limits() {
     let plane = Plane::start().await;

@@ -1,5 +1,6 @@
 //! Tests manifests: what an apply stores, what a diff announces before it, and what is refused. Requests alternate
-//! between two API servers with the same state.
+//! between two API servers with the same state. An *application* is the named set of objects that were applied
+//! together.
 
 mod export;
 mod pod_security;
@@ -269,7 +270,8 @@ spec:
               replicas: {type: integer, default: 1}
 "#;
 
-/// Objects and the definition of their kind are in one transaction, and served at once. The schema holds for them.
+/// Custom objects and their CustomResourceDefinition are stored in one transaction, and served at once. The objects are
+/// validated against its schema.
 #[tokio::test]
 async fn custom_objects_come_with_their_definition() {
     let world = World::start().await;
@@ -313,7 +315,7 @@ async fn webhooks_convert_the_objects_of_manifests() {
     let world = World::start().await;
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let version = |name: &str| json!({"name": name, "served": true, "storage": name == "v1", "schema": schema});
-    // The least of a certificate that passes the check before a call.
+    // The smallest certificate that passes the check which is made before a webhook is called.
     let bundle = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0tCk1BY3dBREFBQXdFQQotLS0tLUVORCBDRVJUSUZJQ0FURS0tLS0t";
     let config = json!({"url": "https://127.0.0.1:1/convert", "caBundle": bundle});
     let webhook = json!({"conversionReviewVersions": ["v1"], "clientConfig": config});

@@ -251,8 +251,8 @@ impl Plane {
         self.replica.read(Consistency::Linearizable, LONG).await.expect("view")
     }
 
-    /// Writes what controllers and scheduler write for every Workload of `cluster`: slots, and their Pods, bound to
-    /// `node`.
+    /// Writes what controllers and scheduler write for every Workload of `cluster`: a slot in its status for each
+    /// replica, and a Pod for each slot, bound to `node`.
     pub(crate) async fn place(&self, cluster: &str, node: Option<&Joined>) {
         let view = self.view().await;
         let node = node.map(|node| NODES.by_uid(&view, cluster, &node.id).expect("read").expect("node"));

@@ -30,7 +30,8 @@ async fn join(plane: &Plane, cluster: &str, token: &str, node: Value) -> bool {
     plane.try_register(cluster, token, node).await.status == 201
 }
 
-/// The planted bug: a use of the token is checked before the transaction that admits, and counted after it.
+/// The planted bug: that the join token has a use left is checked before the transaction that registers the node, and
+/// the use is counted after that transaction.
 async fn join_in_steps(plane: &Plane, cluster: &str, token: &str, node: Value) -> bool {
     let view = plane.view().await;
     let now_ms = plane.replica.cluster_time_ms();

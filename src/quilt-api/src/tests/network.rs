@@ -331,7 +331,8 @@ async fn every_waiting_node_is_woken() {
     assert_eq!(other.expect(200)["pods"], json!({"two": {}}));
 }
 
-/// Once nodes run a Pod network, a load balancer gets no address from the pool, since nothing would answer there.
+/// Once nodes run a Pod network, a LoadBalancer Service no longer gets an address from the placeholder range
+/// `203.0.113.0/24`, since nothing would answer there.
 #[tokio::test]
 async fn load_balancers_wait_for_the_addresses_of_nodes() {
     let agent = Agent::start().await;

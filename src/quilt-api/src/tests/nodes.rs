@@ -516,8 +516,8 @@ async fn leases_of_agents_show_the_last_heartbeat() {
     }
 }
 
-/// A restricted label is refused. The heartbeat that carries the label still counts, and does not replace a label that
-/// the cluster's owner has set.
+/// A label that Kubernetes does not let a kubelet set is refused. The heartbeat that carries the label still counts,
+/// and does not replace a label that a user has set.
 #[tokio::test]
 async fn a_node_cannot_label_itself_into_pods() {
     let plane = Plane::start().await;

@@ -1,4 +1,4 @@
-//! Tests that a tenant can read its own budget and usage.
+//! Tests that a tenant can read its own budget (the limits on what it may store) and usage.
 
 use serde_json::{Value, json};
 

@@ -69,7 +69,7 @@ async fn agents_get_the_tokens_of_their_pods() {
     assert_eq!(user(tokens[0]).await, Some(("system:serviceaccount:default:robot".into(), true)));
     assert_eq!(user(tokens[1]).await, None, "it is for another service");
 
-    // The token expires by the wall clock and by the cluster's clock.
+    // The token expires both by the wall clock and by cluster time, the clock that leaders stamp on log entries.
     let keys = PresentedKeys::from_text(tokens[0]["token"].as_str().expect("a token"), plane.replica.cluster_time_ms());
     let found = keys.authenticate(&plane.view().await, |_| true).expect("readable").expect("valid");
     let view = plane.view().await;

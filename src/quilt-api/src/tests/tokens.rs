@@ -73,7 +73,8 @@ async fn a_token_opens_the_clusters_of_its_tenant() {
     plane.operator("DELETE", "/api/admin/tenants/none/tokens", Value::Null).await.refused(404, "NOT_FOUND");
 }
 
-/// A token expires in cluster time, even if wall time stands still. The response gives the expiry in wall time.
+/// A token expires in cluster time (the clock that leaders stamp on log entries), even if wall time stands still. The
+/// response gives the expiry in wall time.
 #[tokio::test]
 async fn a_token_expires() {
     let plane = Plane::start().await;

@@ -159,7 +159,7 @@ async fn known_lists_are_not_built_again() {
     assert_eq!(list["assignments"].as_array().map(Vec::len), Some(6), "an agent that has lost its list gets it");
 }
 
-/// While the threads for long work are busy, a poll for a new list waits, but heartbeats and other polls do not.
+/// While the worker threads are busy, a poll for a new list of Pods waits, but heartbeats and other polls do not.
 #[tokio::test]
 async fn heartbeats_do_not_wait_for_lists_to_be_built() {
     let threads = tokio::runtime::Builder::new_multi_thread()

@@ -1,4 +1,5 @@
-//! [`Account`]: the size of a tenant's volume backups, and whether its budget has room for another file.
+//! [`Account`]: the size of a tenant's volume backups, and whether its *budget* (the limit on that size) has room for
+//! another file.
 //!
 //! A replica adds a file to the account before the file appears in the bucket. Only a measurement of the bucket and the
 //! deletion of a restic lock lower the account. To make room, restic has to write files first, so pruning may exceed
@@ -261,12 +262,13 @@ pub(super) async fn measure(
         measured += bytes;
     }
 
-    // A restored state lacks the files that an earlier epoch has counted since. Such files must not pass as older than
-    // budgets.
+    // If an earlier epoch (this control plane before a restore) has had the tenant, a budget applied there already. The
+    // restored state lacks the files that were counted there after the backup of the state. They must not be mistaken
+    // for files from before budgets existed, which can exempt a tenant from its limit.
     let had_budget = notes::list_epochs(store, tenant).await?.iter().any(|other| *other < epoch);
     let plan = |view: &View| {
         let account = Account::read(view, tenant)?;
-        // The list may lack the files that were added while it was read.
+        // The listing of the bucket may lack the files that were added while it was read.
         let bytes = measured + (account.added_bytes - before.added_bytes).max(0);
         let mut change = Account { bytes, measured_at_ms: Some(now_ms), ..account }.plan_write(view, tenant)?;
         if account.measured_at_ms.is_none() && !had_budget {

@@ -19,7 +19,7 @@ const CATCH_UP_SECS: u64 = 900;
 /// A backup that is further in the future than this was dated by a wrong clock, and would hide the absence of later
 /// backups.
 const CLOCK_ERROR_SECS: u64 = 300;
-/// The agents of these releases create directories without recording that.
+/// The agents of these releases create the directory of a volume without recording that in the PersistentVolume.
 const RELEASES_WITHOUT_MARKS: [&str; 3] = ["quilt-agent/0.1.", "quilt-agent/0.2.", "quilt-agent/0.3."];
 
 /// A claim with data that asks for scheduled backups, or whose backups are damaged.
@@ -65,7 +65,8 @@ impl WatchedClaim {
         }))
     }
 
-    /// Dates the schedule of a claim that has just changed. `earlier` is the claim before that, if it was watched.
+    /// Sets `due_since` and `excused_until` for a claim that has just changed. `earlier` is the claim before the
+    /// change, if it was watched.
     pub(super) fn continue_from(&mut self, earlier: Option<&Self>, now: u64) {
         let Some(limit) = self.age_limit else { return };
         let after_limit = now.saturating_add(limit);

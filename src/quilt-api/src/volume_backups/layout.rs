@@ -18,8 +18,8 @@ use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::NAMESPACES;
 use quilt_raft::View;
 
-/// The directory of deleted files. Its name sorts after all of restic's directories, so a measurement misses no file
-/// that is deleted meanwhile.
+/// The directory to which deleted files are moved. Its name sorts after all of restic's directories, so a listing that
+/// measures a repository still finds a file that is moved here meanwhile.
 pub(super) const TRASH: &str = "trash";
 pub(super) const CATALOG: &str = "catalog";
 /// The number of whole days for which a deleted file is kept.

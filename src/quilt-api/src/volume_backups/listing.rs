@@ -56,7 +56,8 @@ pub(crate) async fn list(
             let _room = backups.transfers.wait_for_room(holder).await?;
             let mut snapshots = list_snapshots(store, vec![repository.path.clone()]).await?;
             if wants_deleted {
-                // An undeleted backup may still have its copy in the trash.
+                // The trash is where the bucket keeps deleted files. A backup that was undeleted may still have its
+                // copy there.
                 let mut deleted = list_snapshots(store, list_trash(store, &repository.path).await?).await?;
                 deleted.retain(|id, _| !snapshots.contains_key(id));
                 snapshots = deleted;
@@ -96,7 +97,8 @@ impl CatalogReader<'_> {
         let check = catalog::read_check(self.store, path).await?;
         let of_copies: HashSet<_> = self.lineage.find_backups_of_copies(&snapshots).into_iter().collect();
 
-        // Backups of release 0.4.0 have no entry in the catalog, so their snapshot files are decrypted.
+        // Backups of release 0.4.0 have no entry in the catalog, which records the time of each backup. So their restic
+        // snapshot files are decrypted instead.
         let unlisted = snapshots.values().filter(|snapshot| snapshot.entry.is_none());
         let unlisted: Vec<_> = unlisted.map(|snapshot| snapshot.path.as_str()).collect();
         let mut decrypted = self.backups.snapshots.read(self.store, path, &self.password, &unlisted).await?.into_iter();

@@ -13,7 +13,7 @@ use super::store::{BackupStore, read_text};
 pub(super) enum Note {
     /// The control plane in this epoch has the tenant.
     Epoch(u64),
-    /// The tenant is disabled or deleted, so its owner cannot undelete any backup.
+    /// The tenant is disabled or deleted, so its users cannot undelete any backup.
     Inactive,
 }
 

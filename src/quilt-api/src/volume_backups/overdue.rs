@@ -1,8 +1,8 @@
 //! [`ClaimSurvey`]: finds the PersistentVolumeClaims that lack a good backup. It reads only the replicated state, so no
 //! failure of a node or of the bucket can hide such a claim.
 //!
-//! Every replica keeps a survey, so that a new leader knows since when each claim has been waiting. A survey reads a claim
-//! again only if the claim, its volume or a class has changed.
+//! Every replica keeps a survey, so that a new leader knows since when each claim has been waiting. Each run of the
+//! survey, a *round*, reads a claim again only if the claim, its volume or a StorageClass has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -105,7 +105,7 @@ impl ClaimSurvey {
             examples.extend(cluster.judge_claims(&mut report).into_iter().enumerate());
         }
 
-        // Each cluster names its first claim before any names its second.
+        // The examples have the first claim of every cluster before the second claim of any cluster.
         examples.sort_by_key(|(rank, _)| *rank);
         report.examples = examples.into_iter().take(EXAMPLES_MAX).map(|(_, example)| example).collect();
         report

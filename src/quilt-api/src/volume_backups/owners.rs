@@ -1,9 +1,10 @@
 //! [`Owners`]: decides which namespace owns the directory `CLUSTER/NAME` in the bucket. A namespace can be deleted and
 //! created again with the same name. Only the first one owns that directory, and later ones get `NAME_UID`.
 //!
-//! The state of a restored control plane may be out of date. So an owner that the leader *presumes* holds only for its
-//! *epoch* (the time between two restores), until a node stores a file. That *confirms* the owner for later epochs too.
-//! An earlier epoch may still run, and can confirm a second owner.
+//! The leader can *presume* an owner for a directory from the namespaces in its state. The state of a restored control
+//! plane may be out of date, so a presumed owner is valid only in that control plane's *epoch* (the time between two
+//! restores). When a node stores a file, that *confirms* the owner for later epochs too. The control plane of an
+//! earlier epoch may still run, and can confirm a second owner.
 
 use quilt_kube_api::http::problem::Problem;
 

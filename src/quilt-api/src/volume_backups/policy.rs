@@ -88,8 +88,8 @@ impl Policy {
         let whole = || "1/1".to_owned();
 
         if let Some((verb, request)) = &self.request {
-            // A request is due at the end of the last one, so that a series of requests cannot keep other claims of the
-            // node waiting.
+            // A task that a user has requested is due at the time when the last requested task ended. So a series of
+            // requests cannot keep the node's other claims waiting, whose tasks have been due for longer.
             let at = status.answer.as_ref().map_or(0, |(_, last)| last.at.min(now));
             return Some((at, BackupTask { request: Some(request.clone()), ..task(*verb, whole()) }));
         }
@@ -111,7 +111,8 @@ impl Policy {
         let (maintenance_at, part) = match &status.maintenance {
             _ if !has_backup || status.is_damaged || self.error.is_some() => (u64::MAX, whole()),
             None => (0, whole()),
-            // After a failure all data is verified, because another part alone would hide the damage that was found.
+            // A verification normally reads one part of the data. After a failure it reads all data, because success on
+            // another part would hide the damage that was found.
             Some(Outcome { at, is_failed: true, .. }) => (after(*at, MAINTENANCE_RETRY_SECS), whole()),
             Some(Outcome { at, .. }) => (after(*at, DAY_SECS), format!("{}/{PARTS}", now / DAY_SECS % PARTS + 1)),
         };

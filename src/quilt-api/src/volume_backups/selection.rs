@@ -181,8 +181,8 @@ impl<'a> Selection<'a> {
                 let mut parents = list_trash(store, &repository).await?;
                 parents.push(repository);
 
-                // A backup without a catalog entry is from release 0.4.0, and so older than the first directory of a
-                // later namespace.
+                // Only release 0.4.0 wrote backups without a catalog entry, which has the time. Such a backup is older
+                // than all backups in the directory of a later namespace with the same name.
                 let snapshots = catalog::list_snapshots(store, parents).await?.into_values();
                 let newest = snapshots.map(|snapshot| snapshot.entry.map_or(0, |entry| entry.taken_at_ms)).max();
                 last = last.max((newest, directory.clone()));
@@ -192,7 +192,7 @@ impl<'a> Selection<'a> {
     }
 }
 
-/// Returns the directories of a repository's trash, one for each day.
+/// Returns the directories of a repository's trash, which has its deleted files: one directory for each day.
 pub(super) async fn list_trash(store: &dyn BackupStore, repository: &str) -> Result<Vec<String>, Problem> {
     let trash = format!("{repository}/{}", layout::TRASH);
     let days = store.list_directories(trash.clone()).await?;

@@ -1,5 +1,5 @@
 //! [`SnapshotReader`]: decrypts restic's own snapshot files, to learn the time and the volume of a backup that has no
-//! entry in the catalog.
+//! entry in the catalog, where the control plane normally records these facts.
 //!
 //! The password opens a key file with scrypt, and the key file has the key of all other files. No MAC is checked: the
 //! node that has written the files knows the keys anyway, and a wrong key gives no JSON.

@@ -1,7 +1,12 @@
 //! The leader's hourly maintenance of the volume backups in the bucket. [`SweepJob`] lists its four jobs. The *epoch*
 //! of a control plane changes with each restore, and other epochs may use the same bucket.
 //!
-//! Each step can be repeated, and a record goes only after its files. So a bucket that is down only delays the work.
+//! A *round* is one run of a job, and does a limited amount of work for each tenant. The *trash* of a restic repository
+//! has its deleted files, which can be undeleted for a week. The *owner* of a directory in the bucket is the namespace
+//! whose backups it has.
+//!
+//! Each step can be repeated, and the record of a cluster's or a tenant's backups is deleted from the replicated state
+//! only after their files. So a bucket that is down only delays the work.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -32,10 +37,10 @@ const HOUR_MS: u64 = 3_600_000;
 const TENANTS_AT_ONCE: usize = 4;
 /// The maximum number of files of one tenant that a round deletes.
 pub(crate) const FILES_PER_ROUND: usize = 1_000;
-/// The maximum number of failing repositories or owners of one tenant that a round skips. Each failure can take a
-/// timeout.
+/// A round gives up on a tenant after this many failures to empty the trash of a repository, or to record the owner of
+/// a directory. Each failure can take as long as a timeout.
 const FAILURES_PER_ROUND: usize = 8;
-/// The owner of a directory whose namespace was deleted before owners were recorded.
+/// The value that is recorded as the owner of a directory whose namespace was deleted before owners were recorded.
 const NO_OWNER: &str = "none";
 
 /// Runs all jobs whenever this replica leads, until `stop` completes.
@@ -191,7 +196,8 @@ impl Sweep<'_> {
         failed_at_ms.is_some_and(|at_ms| self.now_ms.abs_diff(at_ms) < RETRY_MS)
     }
 
-    /// Rotates `items` by the time, so that items which always fail cannot keep the later ones waiting.
+    /// Rotates `items` by an offset taken from the clock, so that items which always fail cannot keep the later ones
+    /// waiting.
     fn rotate<T>(self, items: &mut [T]) {
         let first = usize::try_from(self.now_ms).unwrap_or_default() % items.len().max(1);
         items.rotate_left(first);
@@ -272,8 +278,8 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// Whether the trash must stay. An owner has a week to undelete after a restore, and after its tenant was inactive
-    /// in any epoch.
+    /// Whether expired files must stay in the trash. A tenant gets a week to undelete them after a restore of the
+    /// control plane, and after it was disabled or deleted in any epoch.
     async fn is_trash_held(self, tenant: &str) -> Result<bool, Problem> {
         let today = Day::from_wall_ms(self.now_ms);
         let is_newly_restored = !Day::from_wall_ms(self.epoch / 1_000).is_expired(today);
@@ -401,7 +407,8 @@ impl Sweep<'_> {
             tracing::info!(tenant, clusters, "purged the backups of a deleted tenant");
         }
 
-        // A file that was admitted just before the deletion may still appear.
+        // An upload that was accepted just before the tenant's deletion may still add its file. So the records stay
+        // until a later pass has deleted the files again.
         if self.is_due(Some(order.ordered_at_ms)) {
             for cluster in recorded {
                 backup_records::delete_record(self.api, &record_key(BACKED_UP_CLUSTERS, tenant, &cluster)?).await?;
@@ -426,7 +433,8 @@ impl Sweep<'_> {
     }
 }
 
-/// Returns the purge order of a tenant that can no longer be undeleted. That is final, so `view` may be of any age.
+/// Returns the order to purge a tenant's backups, if the tenant can no longer be undeleted. Such a deletion is final,
+/// so `view` may be of any age.
 fn read_final_order(view: &View, tenant: &str) -> Result<Option<PurgeOrder>, Problem> {
     for resource in ["tenants", DELETED_TENANTS] {
         if view.revision_of(&record_key(resource, "", tenant)?)?.is_some() {

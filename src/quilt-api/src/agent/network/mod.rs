@@ -68,7 +68,8 @@ pub(crate) async fn get(
             break;
         }
 
-        // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
+        // The local state may be stale, so an error on it may be wrong. End the wait: the next poll uses a linearizable
+        // view.
         let view = call.replica().read(Consistency::Stale, VIEW_TIMEOUT).await?;
         let Ok((view, agent)) = authenticate(&view) else { break };
         current = answer(agents, call, view, agent).await?;
@@ -116,7 +117,7 @@ async fn wait_for_change(agents: &AgentState, api: &Api, cluster: &str, changes:
         Box::pin(follow(agents, api, cluster)).await;
     };
 
-    // A rebuilt index has dropped the senders, which counts as a change.
+    // When the index is rebuilt, it drops the senders of these channels. A closed channel counts as a change.
     tokio::select! {
         _ = of_cluster.changed() => true,
         _ = of_node.changed() => true,

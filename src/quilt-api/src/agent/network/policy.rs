@@ -19,8 +19,8 @@ use super::ports::{NamedPort, port, protocol};
 pub(super) const DNS_NAMESPACE: &str = "kube-system";
 const DNS_LABEL: (&str, &str) = ("k8s-app", "kube-dns");
 
-/// The maximum number of ranges of addresses and ports that a Pod is allowed in one direction. Rules and Pods multiply,
-/// so without a limit small objects could fill the memory of a replica.
+/// The maximum number of ranges of addresses and ports that a Pod is allowed in one direction. The number grows with
+/// the rules times the Pods, so without a limit small objects could fill the memory of a replica.
 pub(super) const RANGES_MAX: usize = 20_000;
 
 /// The first and the last address.

@@ -26,7 +26,8 @@ const HINTS_MAX: usize = 8;
 const AFFINITY_SECS_DEFAULT: u32 = 10_800;
 const AFFINITY_SECS_MAX: u32 = 86_400;
 
-/// The Services of a cluster. The maps are keyed by the Service's `NAMESPACE/NAME`.
+/// The Services of a cluster. The maps are keyed by the Service's `NAMESPACE/NAME`. The *journal* has the JSON text
+/// that nodes get for each Service, and remembers its recent changes.
 #[derive(Debug, Default)]
 pub(super) struct Services {
     pub(super) journal: Journal,

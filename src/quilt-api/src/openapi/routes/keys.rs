@@ -1,4 +1,5 @@
-//! The table of routes with which a tenant manages its own API keys, and reads its budget.
+//! The table of routes with which a tenant manages its own API keys, and reads its budget (the limits on what it may
+//! store).
 
 use quilt_api_types::keys::{CreatedKey, Keys, NewKey};
 use quilt_api_types::tenants::OwnTenant;

@@ -1,4 +1,5 @@
-//! The table of routes, in groups: one file for each noun. To add a route, add its path or its method here.
+//! The table of routes, in groups: one file for each topic, such as clusters or nodes. To add a route, add its path or
+//! its method here.
 
 mod agents;
 mod clusters;
@@ -13,7 +14,7 @@ mod workloads;
 
 use super::operation::Path;
 
-/// Routes about one noun: a tag of the document, and a section of the reference.
+/// The routes of one topic. They form a tag of the OpenAPI document, and a section of the reference manual.
 pub(crate) struct Group {
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,

@@ -120,8 +120,8 @@ mod tests {
         serde_json::from_value(labels).expect("labels")
     }
 
-    /// No sequence of three reports changes a label or a taint of the cluster's owner, even one that has replaced the
-    /// agent's.
+    /// No sequence of three reports changes a label or a taint that a user has set, even if the user has replaced a
+    /// value of the agent with it.
     #[test]
     fn what_an_owner_has_set_stays() {
         let values = [None, Some("owner"), Some("agent"), Some("other")];
@@ -155,7 +155,8 @@ mod tests {
         }
     }
 
-    /// A restricted label that an earlier release has accepted stays until its owner removes it. No new one is set.
+    /// A restricted label that an earlier release has accepted stays until a user removes it. No new restricted label
+    /// is set.
     #[test]
     fn restricted_labels_are_not_set() {
         let sent = strings(json!({PCI: "true", "zone": "a"}));

@@ -31,8 +31,8 @@ const fn condition_reason(state: PlacementState) -> &'static str {
     }
 }
 
-/// Derives the state of a Pod's placement. The states before `running` can be refined by a condition that stores the
-/// reported one.
+/// Derives the state of a Pod's placement. A Pod's status may not distinguish the states before `running`, so a
+/// condition of the Pod can store the state that the agent has reported.
 pub(crate) fn derive_state(pod: &Value) -> PlacementState {
     if field::text_or_empty(pod, &["spec", "nodeName"]).is_empty() {
         return PlacementState::Pending;

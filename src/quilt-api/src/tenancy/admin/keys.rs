@@ -1,7 +1,7 @@
 //! `/api/admin/tenants/{t}/keys`, and `/api/keys` for the tenant itself: creates, lists and revokes API keys.
 //!
-//! A key that is created with a short-lived credential gets that credential's *bound*, so it cannot outlive its
-//! creator.
+//! A key that is created with a short-lived credential inherits that credential's *bound*: its expiry, and the
+//! credentials from which it is derived, which must stay valid. So the key cannot outlive its creator.
 
 use quilt_api_types::keys::{self, CreatedKey, KEY_TTL_SECS_MAX, NewKey};
 use quilt_kube_api::access::authn::bound::{GENERATIONS_MAX, limit_expiry};
@@ -207,7 +207,8 @@ pub(crate) async fn revoke(call: &Call<'_>, keys: Keys<'_>, key_id: &str) -> Res
         let found = list_key_records(view, &tenant)?.into_iter().find(|(_, credential, _)| credential.key_id == key_id);
         let (key, _, revision) = found.ok_or_else(|| refuse::not_found("key"))?;
 
-        // A key may revoke itself. Its own precondition is then replaced by the one for the deletion.
+        // A key may revoke itself. The precondition from authenticating with that key is then replaced by the
+        // precondition for deleting it.
         compares.retain(|compare| compare.key != *key.bytes());
         compares.push(Compare::at(&key, revision));
         Ok(WritePlan::commit(compares, vec![Op::delete(&key)], ()))

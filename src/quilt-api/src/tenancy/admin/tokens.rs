@@ -61,7 +61,7 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
     Ok(Reply::created(&written.answer))
 }
 
-/// Increments the tenant's token epoch. Tokens of earlier epochs are refused.
+/// Increments the tenant's token epoch, a counter that each token carries. Tokens of earlier epochs are refused.
 pub(crate) async fn revoke_all(call: &Call<'_>, tenant: &str) -> Result<Reply, Problem> {
     call.write(|view| {
         let mut compares = call.operator(view)?;

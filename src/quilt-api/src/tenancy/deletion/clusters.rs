@@ -1,5 +1,5 @@
 //! Deletes and undeletes clusters, and lists the deleted ones. A deleted cluster is *kept* for a day, during which it
-//! can be undeleted, unless it is deleted *for good*.
+//! can be undeleted, unless it is deleted *for good*. The *directory* is the stored list of the clusters that exist.
 
 use quilt_api_types::clusters::{DeletedCluster, DeletedClusters, Undelete};
 use quilt_kube_api::Api;
@@ -70,7 +70,8 @@ pub(super) fn leave_directory(
     Ok(())
 }
 
-/// Plans the deletion of one cluster. If it is kept, clusters that its tenant has deleted earlier make room for it.
+/// Plans the deletion of one cluster. If it is kept, and the tenant then has too much kept, clusters that the tenant
+/// has deleted earlier are deleted for good.
 pub(super) fn plan_deletion(
     api: &Api,
     view: &View,
@@ -84,7 +85,8 @@ pub(super) fn plan_deletion(
         let budget = TenantPolicy::read(view, tenant_id)?.budget_of(tenant_id);
         let bytes_left = budget.bytes.filter(|bytes| *bytes >= 0).unwrap_or(i64::MAX) - api.budgets.cluster_bytes(id);
         let mut earlier = kept::list_kept_clusters(api, view, tenant_id)?;
-        // Clusters with a time to live go first, so that test runs do not displace a cluster that was meant to stay.
+        // Clusters with a time to live are the first to be deleted for good, so that short-lived test clusters do not
+        // displace a cluster that was meant to stay.
         earlier.sort_by_key(|kept| kept.value.cluster.expiry.is_some());
         for excess in kept::find_excess(api, earlier, KEPT_MAX - 1, bytes_left) {
             excess.delete_for_good(&mut deletion);

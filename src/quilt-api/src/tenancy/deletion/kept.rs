@@ -14,7 +14,8 @@ use crate::response::refuse;
 
 pub(super) const KEPT_SECS: u64 = 24 * 3600;
 
-/// The stored form of a deleted cluster. It has no top-level field `tenant_id`, so it counts for no budget.
+/// The stored form of a deleted cluster. It has no top-level field `tenant_id`, so it does not count against any
+/// tenant's storage budget.
 #[derive(Serialize, Deserialize)]
 pub(super) struct KeptCluster {
     pub(super) cluster: Cluster,
@@ -29,7 +30,9 @@ pub(super) struct Kept<T> {
     key: Key,
     revision: Revision,
     pub(super) value: T,
-    /// When the record expires, in Unix seconds. This moves when cluster time has stood still, as it does in a backup.
+    /// When the record expires, in Unix seconds. The expiry is stored in cluster time, the clock that leaders stamp on
+    /// log entries. So this value becomes later if that clock has stood still, as it does between a backup and its
+    /// restore.
     pub(super) until: u64,
 }
 

@@ -1,5 +1,8 @@
 //! The leader's loops for deleted clusters. One deletes clusters whose time to live has ended. The other drops the data
 //! of deleted clusters that are no longer *kept* for an undelete.
+//!
+//! The *directory* is the stored list of the clusters that exist. A cluster that is deleted *for good* cannot be
+//! undeleted. *Cluster time* is the clock that leaders stamp on log entries.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -146,8 +149,8 @@ pub(crate) async fn finish_drops(replica: &Replica, view: &View) -> Result<(), P
     Ok(())
 }
 
-/// Drops the data of a cluster that is neither in the directory nor kept, and then the mark that asks for this. After
-/// an error, [`finish_drops`] tries again.
+/// Drops the data of a cluster that is neither in the directory nor kept. Then deletes the cluster's *mark*, the record
+/// which says that its data has yet to be dropped. After an error, [`finish_drops`] tries again.
 pub(crate) async fn drop_data(replica: &Replica, cluster: &str, deadline: Duration) {
     let request = DropClusterRequest { cluster: cluster.to_owned() };
     if let Err(error) = replica.request_leader(&request, deadline).await {

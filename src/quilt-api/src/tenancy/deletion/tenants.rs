@@ -146,7 +146,8 @@ pub(crate) async fn undelete(call: &Call<'_>, id: &str, body: &Map<String, Value
 
     let plan = |view: &View| {
         let compares = call.operator(view)?;
-        // The clusters expire with the tenant. They are read first, so that the tenant cannot come back without them.
+        // The kept clusters expire at the same time as the kept tenant. They are read first: if that time passes
+        // between the two reads, the tenant is not found, rather than undeleted without its clusters.
         let clusters = kept::list_kept_clusters(call.api, view, id)?;
         let kept = find(call.api, view, id)?.ok_or_else(|| refuse::not_found("deleted tenant"))?;
 

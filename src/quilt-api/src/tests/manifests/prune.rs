@@ -52,7 +52,8 @@ impl World {
     }
 }
 
-/// Even objects that the same apply creates keep their namespace or definition.
+/// A Namespace or a CustomResourceDefinition is not pruned while it has objects, even if the same apply creates those
+/// objects.
 #[tokio::test]
 async fn a_namespace_or_a_definition_stays_for_its_objects() {
     let world = World::start().await;
@@ -68,7 +69,7 @@ async fn a_namespace_or_a_definition_stays_for_its_objects() {
     assert_eq!(report["warnings"][0]["message"], "Namespace a: deleting it would also delete configmaps a/keep");
     assert_eq!(report["summary"]["deleted"], 0);
 
-    // Objects that the control plane has created do not keep the namespace.
+    // Objects that the control plane has created do not prevent the pruning of their namespace.
     world.write("POST", "/api/v1/namespaces/a/serviceaccounts", &object("ServiceAccount", "a", "default")).await;
     let endpoints = json!({"metadata": {"name": "web", "namespace": "a"}});
     world.next().make(ENDPOINTS, &world.cluster, endpoints).await;
@@ -178,7 +179,8 @@ async fn pruning_deletes_only_what_it_lists() {
             }
         }
 
-        // An unlisted object may go only if it was created through the Kubernetes API and its owners are deleted.
+        // An object that the report does not list may be deleted only if it was created through the Kubernetes API and
+        // its owners are deleted.
         let is_harmless = |deleted: &BTreeSet<usize>| {
             let dependents = consequences(&objects, deleted, true);
             let gone = consequences(&objects, deleted, false);

@@ -1,4 +1,6 @@
-//! Tests what the catalogue, which lists a cluster's backups, says about them, and what the findings of a node change.
+//! Tests what the catalog, which lists a cluster's volume backups, says about them, and how a node's reports about them
+//! change that. The *epoch* of a control plane changes with each restore of its state, and a restored *copy* can share
+//! the bucket with its original.
 
 use axum::body::Body;
 use quilt_api_types::volume_backups::VolumeStatus;

@@ -105,13 +105,15 @@ impl Customer {
         self.administer("PATCH", "/budget", json!({})).await["usage"]["backup_bytes"].take()
     }
 
-    /// Stores a file in the trash, as if it had been deleted `days` ago.
+    /// Stores a file in the trash, the directory in which deleted files stay for a week, as if it had been deleted
+    /// `days` ago.
     pub(super) fn put_in_trash(&self, file: &str, days: u64) {
         let day = self.plane.replica.wall_ms() / 86_400_000 - days;
         self.store.put(format!("{}/default/data/trash/{day}/{file}", self.node.cluster), "x".into());
     }
 
-    /// Runs the leader's sweep as it would run `days` from now, in this `epoch`.
+    /// Runs the leader's maintenance of the bucket as it would run `days` from now, in this `epoch`. The epoch of a
+    /// control plane changes with each restore of its state.
     pub(super) async fn try_sweep(&self, days: u64, epoch: u64) -> Result<(), Problem> {
         let api = &*self.plane.quilt.api;
         let now_ms = api.replica.wall_ms() + days * 86_400_000;

@@ -1,4 +1,6 @@
-//! Tests the budget of backups, and what happens to backups when files, namespaces, clusters and tenants are deleted.
+//! Tests the limit on the size of a tenant's volume backups (its *budget*), and what happens to backups when files,
+//! namespaces, clusters and tenants are deleted. The *sweep* is the leader's periodic maintenance of the bucket. It has
+//! several jobs, and a *round* is one run of a job.
 
 use std::sync::Arc;
 
@@ -23,7 +25,7 @@ pub(super) async fn start_with_backup() -> Customer {
     customer
 }
 
-/// Stores a backup as release 0.4.0 did, without any record.
+/// Stores a backup as release 0.4.0 did: only in the bucket, without any record in the replicated state.
 pub(super) async fn start_with_earlier_backup(bytes: u64) -> Customer {
     let customer = Customer::start().await;
     customer.store.put(format!("{}/default/data/snapshots/{HASH}", customer.node.cluster), "x".into());
@@ -178,7 +180,7 @@ async fn a_new_namespace_needs_a_grant_for_the_backups_of_an_earlier_one() {
             }
         }
 
-        // An undo brings a namespace back with its uid.
+        // Undoing the deletion of a namespace brings it back with its former uid.
         replace_namespace(&customer, first).await;
         assert_eq!(customer.ask("POST", "/erase", json!({"which": "earlier"})).await["backups"], 1);
         assert_eq!(customer.send("GET", "snapshots", b"x").await, 200);
@@ -307,7 +309,8 @@ async fn a_round_expires_or_purges_only_so_many_files_of_a_tenant() {
         customer.put_in_trash(&format!("data/{number}"), 30);
     }
 
-    // The other three files are the backup, its entry in the catalogue, and the owner.
+    // The other three files are the backup, its entry in the catalog, and the file that says which namespace owns the
+    // directory.
     customer.sweep(0).await;
     assert_eq!(customer.store.count_paths_with(&customer.node.cluster), FILES_PER_ROUND + 3);
 
@@ -438,7 +441,7 @@ async fn an_unreadable_owner_causes_no_further_measurement() {
     let mut leader = Leader::new(&customer);
     assert!(leader.fails_after(0).await);
 
-    // Only a measurement finds this file.
+    // This file bypasses the tenant's accounting, so it is counted only when the sweep measures the bucket.
     customer.put_in_trash("data/uncounted", 0);
     for (seconds, files) in [(60, 3), (3_600, 4)] {
         assert!(leader.fails_after(seconds).await);

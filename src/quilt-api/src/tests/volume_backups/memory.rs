@@ -27,7 +27,8 @@ pub(super) struct State {
     pub(super) fails_to_open: bool,
     pub(super) is_read_only: bool,
     pub(super) fails_to_list_directories: bool,
-    /// The path at which the next copy or listing pauses, and the barrier at which it waits twice.
+    /// The path at which the next copy or listing pauses, and a barrier. The operation waits at the barrier twice: to
+    /// signal that it has paused, and to be resumed.
     pause: Option<(String, Arc<Barrier>)>,
     /// A logical clock for the files' times, which advances with each write.
     clock: u64,

@@ -1,4 +1,5 @@
-//! Tests which claims raise the alarm for overdue or damaged backups, and when.
+//! Tests which PersistentVolumeClaims raise the alarm for overdue or damaged backups, and when. The *survey* finds
+//! these claims, and a *round* is one run of it.
 
 use std::time::Duration;
 
@@ -182,7 +183,7 @@ async fn a_failed_verification_is_an_alarm_at_once() {
     let failed = json!({"backed_up_at": START, "maintenance": {"is_failed": true}});
     let damaged = json!({"backed_up_at": START, "is_damaged": true});
 
-    // Without a schedule, no later maintenance would end the alarm.
+    // Without a backup schedule, the repository would never be verified again, so nothing would end the alarm.
     for (every, status, expected) in
         [("1h", &failed, 1), ("1h", &damaged, 1), ("off", &failed, 0), ("off", &damaged, 1)]
     {

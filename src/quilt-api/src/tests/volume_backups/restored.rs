@@ -1,5 +1,5 @@
-//! Tests a control plane and its restored copy, which share one bucket. Each restore starts a new epoch; the original
-//! has the epoch 0.
+//! Tests the volume backups of a control plane and its restored copy, which share one bucket. The *epoch* is a number
+//! that distinguishes the two: the original has the epoch 0, and each restore starts a new epoch.
 
 use std::sync::Arc;
 
@@ -95,7 +95,7 @@ async fn the_node_of_a_copy_takes_no_backups_from_the_original() {
     assert_eq!(customer.ask("POST", "/erase", json!({"which": "earlier"})).await["backups"], 0);
     assert_eq!(customer.send("GET", "snapshots", b"x").await, 200);
 
-    // The original is recovered, so its epoch is now the later one.
+    // The original is now restored as well, so its epoch is later than that of the copy.
     serve_nodes_in(&mut customer, 2);
     assert_eq!(customer.send("GET", "snapshots", b"x").await, 200);
 

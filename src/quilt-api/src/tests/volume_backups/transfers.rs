@@ -1,4 +1,5 @@
-//! Tests how much of the shared pools slow and large transfers hold, and that they leave room for other tenants.
+//! Tests that slow and large transfers of backup files leave room for other tenants. Uploads and transfers each have a
+//! *pool*: a limited capacity that all tenants share.
 
 use std::convert::Infallible;
 
@@ -67,7 +68,7 @@ async fn four_tenants_with_stalled_transfers_leave_room_for_a_fifth() {
         assert!(quiet.download(&name_file("snapshots", &pack)).await == pack);
         assert_eq!(quiet.list("").await[0]["claim"], "data");
     };
-    // The limit is below the time after which the stalled transfers lose what they hold.
+    // This timeout is shorter than the time after which the stalled transfers lose their part of the pools.
     timeout(6 * LONG, Box::pin(work)).await.expect("the fifth tenant does not wait for the others");
 }
 
