@@ -35,7 +35,7 @@ pub struct Cluster {
     /// Pods by label. It holds clones of the `Arc`s that are the keys of `objects`, which stay the same through all
     /// versions of a Pod.
     by_label: LabelIndex,
-    /// Definitions by group and kind.
+    /// CustomResourceDefinitions by group and kind.
     by_kind: HashMap<(String, String), Keys>,
     finished_pods: usize,
     pub(crate) failures: Failures,

@@ -1,7 +1,7 @@
 //! [`Failures`]: the failed Pods that controllers have seen, so that a back-off outlasts the deletion of these Pods.
 //!
-//! Noting a Pod again changes nothing, so a reconcile can be repeated. A new leader begins without any, as a restarted
-//! controller manager does.
+//! Noting a Pod again changes nothing, so a reconcile can be repeated. A new leader begins without any noted failures,
+//! as a restarted controller manager does.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,8 +1,8 @@
-//! [`Tallies`]: counts over many Pods that controllers keep between two reconciles, so that one changed Pod costs the
-//! same however many others there are.
+//! [`Tallies`]: a *tally* is a count over many Pods that a controller keeps between two reconciles, so that one changed
+//! Pod costs the same however many other Pods there are.
 //!
-//! A tally follows from the cached objects alone. A controller that finds none, as after a change of the leader, makes it
-//! by noting each Pod, with the code that also notes changes.
+//! A tally is derived from the cached objects alone. A controller that finds no tally, as after a change of the leader,
+//! builds it by passing each Pod to `Tally::note`, which also handles the later changes.
 
 mod orphans;
 
@@ -20,7 +20,8 @@ use crate::cache::object::{Object, Ready};
 use crate::cache::{Change, Cluster, markers};
 
 const ZONE: &str = "topology.kubernetes.io/zone";
-/// A tally of fewer Pods is not kept, but counted anew each time. Tests have few Pods, and are to use tallies.
+/// A tally of fewer Pods is not kept, but counted anew each time. The limit is lower in tests, which have few Pods and
+/// should still exercise tallies.
 pub(crate) const PODS_MIN: usize = if cfg!(test) { 2 } else { 32 };
 /// A Pod is in this many tallies at most, on average over the cached objects. That bounds their memory.
 const TALLIES_PER_OBJECT: usize = 8;
@@ -65,8 +66,8 @@ impl fmt::Debug for Tallies {
 }
 
 impl Tallies {
-    /// Takes the tally for `key` out. The caller puts it back with [`Tallies::keep`] before the cluster changes, or
-    /// never.
+    /// Removes the tally for `key` and returns it. If the caller puts it back with [`Tallies::keep`], it must do so
+    /// before the cluster changes.
     pub(crate) fn take<T: Tally>(&self, key: &Key) -> Option<Box<T>> {
         let tally: Box<dyn Any> = self.0.lock().remove(key)?;
         tally.downcast().ok()
@@ -185,8 +186,8 @@ impl Kept {
     }
 }
 
-/// Whether the readiness that the Pods of a node report can be trusted. It can also while the Node is missing, and for
-/// a kubelet that is not ready, because that still reports on each Pod.
+/// Whether the readiness that the Pods of a node report can be trusted. It is also trusted while the Node object is
+/// missing, and for a kubelet that is not ready, because such a kubelet still reports on each Pod.
 pub(crate) fn is_available(node: Option<&Object>) -> bool {
     let Some(node) = node else { return true };
     match node.node().map(|facts| facts.ready) {

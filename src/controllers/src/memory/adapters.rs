@@ -44,7 +44,7 @@ pub struct Adapters {
     groups: Mutex<HashMap<&'static str, Requests>>,
 }
 
-/// The requests to one API, and their answers. Times are cluster time.
+/// The requests to one API, and their answers. Times are cluster time, the clock that leaders stamp on log entries.
 #[derive(Default)]
 struct Requests {
     /// The paths in `queued` and in `asked`, each with the last time at which an autoscaler has asked for it.
@@ -77,7 +77,8 @@ pub(crate) struct Times {
     /// When the previous evaluation has stopped waiting, if it did. The answers that came too late for it count too, or
     /// else an autoscaler at the end of a long queue would never get one.
     pub(crate) timed_out_ms: Option<u64>,
-    /// Since when the target is known to have its present number of replicas. An earlier request describes another number.
+    /// Since when the target is known to have its present number of replicas. A request that was sent earlier has
+    /// measured another number of replicas.
     pub(crate) scaled_ms: u64,
 }
 

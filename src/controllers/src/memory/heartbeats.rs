@@ -1,9 +1,12 @@
 //! [`Heartbeats`]: the last heartbeats of nodes, in the leader's memory, so that a heartbeat is not a write.
 //!
-//! Followers keep a copy of the table, and a new leader continues with that, so that an election starts no timeout
-//! again. Only time in which a leader ran and had a majority counts against a node. A Node object that is new, or whose
-//! condition Ready has changed, counts as a heartbeat too: the first report of a node is in its object before it is in the
-//! table.
+//! Followers keep a copy of the table, and a new leader continues with its copy, so that an election does not restart
+//! the timeouts of nodes. Only time in which a leader ran and had a majority counts towards a node's timeout. A Node
+//! object that is new, or whose condition Ready has changed, counts as a heartbeat too: the first report of a node is
+//! in its object before it is in the table.
+//!
+//! *Cluster time* is the clock that leaders stamp on log entries. The *eviction brake* stops the eviction of Pods in a
+//! zone in which too many nodes are unhealthy.
 
 pub(crate) mod copy;
 
@@ -89,8 +92,8 @@ impl Table {
         record
     }
 
-    /// Returns when a node was last alive. One without a record has its whole timeout from the election on. Returns
-    /// `None` while this replica does not lead.
+    /// Returns when a node was last alive. A node without a record gets its whole timeout, counted from the election.
+    /// Returns `None` while this replica does not lead.
     fn alive_ms(&self, cluster: &str, node: &str) -> Option<u64> {
         let elected_ms = self.leads_since_ms?;
         Some(self.nodes.get(&(cluster.to_owned(), node.to_owned())).map_or(elected_ms, |record| record.alive_ms))
@@ -163,15 +166,15 @@ impl Heartbeats {
         let assumed_ms = table.leads_since_ms.unwrap_or(now_ms);
         let Ok(record) = table.change_node((cluster.to_owned(), after.name().to_owned()), assumed_ms) else { return };
 
-        // Every object seems new to an index that is being loaded.
+        // While the cache of a cluster is being loaded, every object seems new, so the revision is compared too.
         if after.revision.get() > record.revision && before.is_none_or(has_reported) {
             record.alive_ms = record.alive_ms.max(now_ms);
         }
         record.revision = record.revision.max(after.revision.get());
     }
 
-    /// Takes a version of a node's Lease as a heartbeat if it is new. That covers the renewals which the leader has missed
-    /// while it had no index of the cluster.
+    /// Takes a version of a node's Lease as a heartbeat if it is new. That covers the renewals which the leader has
+    /// missed while it had no cache of the cluster's objects.
     pub(crate) fn observe_lease(&self, cluster: &str, node: &str, revision: u64, cluster_ms: u64) {
         let key = (cluster.to_owned(), node.to_owned());
         let mut table = self.table.lock();

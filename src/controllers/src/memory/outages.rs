@@ -1,6 +1,6 @@
 //! The times in which a missing heartbeat says nothing about a single node: those in which the control plane did not
 //! serve ([`Uptime`]), and those in which it heard no node of a cluster at all ([`Silences`]). All times are cluster
-//! time.
+//! time, the clock that leaders stamp on log entries.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -37,7 +37,8 @@ impl Uptime {
             && let Some(oldest) = self.gaps.pop_front()
             && let Some(next) = self.gaps.front_mut()
         {
-            // The oldest gap moves up to the next one. That keeps their sum, and makes no time up to now count for more.
+            // There are too many gaps, so the oldest is merged into the next, which begins earlier by that length. That
+            // keeps the sum of the gaps, and no period that ends now gains uptime by it.
             next.start -= oldest.end - oldest.start;
         }
 
@@ -85,8 +86,8 @@ impl Silences {
         self.heard_ms = now_ms;
     }
 
-    /// Returns from when on a node's silence is its own: its last heartbeat, or the end of a later silence of all
-    /// nodes.
+    /// Returns the time from which a node is to blame for its silence: its last heartbeat, or the end of a later
+    /// silence of all nodes.
     ///
     /// A silence of all nodes counts even if it is shorter than the timeout, if it began together with the node's
     /// silence. Otherwise it does not: it could be the usual time between the heartbeats of the only other node.

@@ -22,7 +22,7 @@ pub struct ScalingHistory {
     pub(crate) adapters: Adapters,
 }
 
-/// The history of one autoscaler. Times are cluster time.
+/// The history of one autoscaler. Times are cluster time, the clock that leaders stamp on log entries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     /// When each number of replicas was last recommended.
@@ -31,7 +31,7 @@ pub(crate) struct History {
     changes: Vec<(u64, i64)>,
     /// When the metrics were last looked at, and for which spec.
     pub(crate) evaluated: Option<(u64, String)>,
-    /// Since when an evaluation has been waiting for an adapter, and for which spec.
+    /// Since when an evaluation has been waiting for a metrics adapter, and for which spec.
     pub(crate) waiting: Option<(u64, String)>,
     /// When the last evaluation has stopped waiting for an adapter, if it did.
     pub(crate) timed_out_ms: Option<u64>,

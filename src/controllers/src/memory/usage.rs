@@ -22,7 +22,7 @@ pub(crate) struct UsageTable {
 
 #[derive(Debug)]
 struct Reported {
-    /// Cluster time of the report.
+    /// The time of the report in cluster time, the clock that leaders stamp on log entries.
     at_cluster_ms: u64,
     /// Wall time of the report.
     at_ms: u64,

@@ -1,5 +1,6 @@
 //! Deletes objects as the API does: Pods with their grace period, objects with finalizers by setting their deletion
-//! timestamp, the rest at once. Each deletion is admitted at once, and its refusal is returned.
+//! timestamp, the rest at once. Each deletion goes through admission as soon as it is planned, and a refusal is
+//! returned to the caller.
 
 use quilt_objects::rules::system_objects::SYSTEM_NAMESPACES;
 use quilt_objects::rules::system_objects::addresses::IP_ADDRESSES;
@@ -19,7 +20,7 @@ use crate::plan::admission::Refusal;
 use crate::plan::{Plan, Write};
 use crate::view::{LoadError, View};
 
-/// Group of the control plane's own records in a cluster's range.
+/// The API group of the control plane's own records among the keys of a cluster.
 const INTERNAL: &str = quilt_values::well_known::INTERNAL_GROUP;
 
 /// Deletes a Pod: at once if no node runs it or its grace period is 0. Otherwise the Pod is marked as deleted, and its
@@ -121,8 +122,8 @@ pub fn delete_object(
     plan.admit_group(group, view, now)
 }
 
-/// Makes the plan hold only while a Node that the cache lacks is absent from the state too. It may have been created
-/// again.
+/// Adds the precondition that a Node which the cache lacks is absent from the replicated state too. The Node may have
+/// been created again.
 pub(crate) fn rely_on_absent_node(plan: &mut Plan, cluster: &Cluster, node: &str) {
     if !node.is_empty()
         && let Some(key) = cluster.key("", "nodes", "", node)

@@ -6,7 +6,7 @@
 //! - `pods.rs` and `deletion.rs` add the writes that create and delete Pods and other objects.
 //! - `templates.rs` compares the Pod templates of Deployments and their ReplicaSets.
 //! - `pace.rs` limits how fast the plans of one tenant are written.
-//! - `runaway.rs` pauses owners whose plans repeat the same work.
+//! - `runaway.rs` backs off *owners* (objects such as ReplicaSets) whose plans repeat the same work.
 
 pub mod admission;
 pub mod deletion;
@@ -40,9 +40,10 @@ const BYTES_MAX: usize = 1 << 20;
 /// A plan is also full once the objects that it removes reach this size, because a watch loads all deleted objects of a
 /// transaction at once.
 const DELETED_BYTES_MAX: usize = 2 << 20;
-/// A plan admits no further object beyond this size. Such plans come in long series, and other tenants wait for each.
+/// Beyond this size, no further new object is passed through admission and added to a plan. Plans that create many
+/// objects come in long series, and other tenants wait for each plan.
 const ADMITTED_BYTES_MAX: usize = 256 << 10;
-/// A plan admits no further object either once its large objects have caused this [`Size::pause`].
+/// No further new object is added either once the plan's large objects have caused this much [`Size::pause`].
 const PAUSE_MAX: Duration = Duration::from_millis(125);
 
 /// The writes and Events that one reconcile has decided on.
@@ -79,7 +80,7 @@ pub(crate) struct Size {
     pub(crate) admitted: usize,
     /// The approximate size of the created and updated objects.
     pub(crate) bytes: usize,
-    /// The approximate size of the removed objects. It does not count for the pace of writes.
+    /// The approximate size of the removed objects. It does not count against the tenant's limit on the rate of writes.
     deleted_bytes: usize,
     /// How long the tenant's next plan with large objects waits at least, because of the admitted objects.
     pub(crate) pause: Duration,
@@ -146,7 +147,7 @@ impl Plan {
         self.delete(&object.key, object.revision);
     }
 
-    /// Makes the plan hold only while `key` is at `revision`.
+    /// Adds the precondition that `key` is still at `revision`.
     pub fn rely_on(&mut self, key: &Key, revision: Revision) {
         self.relies_on.push((key.clone(), revision));
     }
@@ -160,9 +161,9 @@ impl Plan {
         self.requeue_at = Some(self.requeue_at.map_or(at, |known| known.min(at)));
     }
 
-    /// Whether the plan creates objects. If their names are generated, the plan must also write their owner: when it
-    /// stays unknown whether the plan was applied, the owner's new version prevents a second plan from creating them
-    /// again.
+    /// Whether the plan creates objects. If their names are generated, the plan must also write their owner. It can
+    /// stay unknown whether a plan was applied. If it was, the owner has a new version, so a second plan that would
+    /// create the objects again fails its precondition.
     #[must_use]
     pub fn creates_objects(&self) -> bool {
         self.writes.iter().any(|write| matches!(write, Write::Create { .. }))

@@ -1,6 +1,7 @@
 //! Limits how fast the controllers of one tenant write, because all tenants wait for the same disks and CPUs.
 //!
-//! Each tenant has a token bucket, which is kept as the time at which its writes so far would be done.
+//! Each tenant has a token bucket, which is stored as the time at which its writes so far would be done at the
+//! permitted rate. A *plan* is the transaction that one reconcile has decided on.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -59,7 +60,7 @@ impl WritePaces {
         }
 
         used.paused_until = used.paused_until.max(now) + plan.size.pause;
-        // Large objects leave half of the burst to other plans.
+        // A plan with large objects may use only half of the bucket, which leaves the other half to other plans.
         let large_plan = used.paused_until.max(now + backlog.saturating_sub(BURST / 2));
         Resumption { any_plan, large_plan: Some(large_plan) }
     }

@@ -75,7 +75,7 @@ pub(crate) fn delete_owned_pod(
     let writes_before = plan.writes.len();
     let refusal = delete_pod(plan, view, pod, now)?;
 
-    // A Pod that has changed is not deleted. Its change causes another reconcile.
+    // A Pod that has changed since it was cached is not deleted. Its change causes another reconcile.
     let is_deleted = plan.writes.len() > writes_before;
     if is_deleted || refusal.is_some() {
         report_deletion(plan, owner, pod, refusal.as_ref());
@@ -92,7 +92,7 @@ pub(crate) fn report_deletion(plan: &mut Plan, owner: &ObjectReference, pod: &Ob
     plan.record_event(owner.clone(), kind, reason, message);
 }
 
-/// Whether a Pod serves.
+/// Whether a Pod is ready, and whether it is available.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {
     pub is_ready: bool,

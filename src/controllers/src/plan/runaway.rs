@@ -32,7 +32,8 @@ const FORGIVEN_MS: u64 = 70_000;
 /// An owner is forgotten after this time without a setback or a new Pod.
 const KEPT_MS: u64 = 180_000;
 
-/// The owners of one cluster that have recently created Pods or had setbacks. All times are cluster time.
+/// The owners of one cluster that have recently created Pods or had setbacks. All times are cluster time, the clock
+/// that leaders stamp on log entries.
 #[derive(Debug, Default)]
 pub(crate) struct Runaways {
     owners: HashMap<Work, OwnerHistory>,
@@ -208,7 +209,8 @@ impl OwnerHistory {
     }
 }
 
-/// Whether the key is that of an object of which an owner needs one for each template.
+/// Whether the key is that of a ReplicaSet or a ControllerRevision. An owner needs one such object for each Pod
+/// template.
 pub(crate) fn is_revision(key: &Key) -> bool {
     let parts = key.parts();
     parts.group == "apps" && matches!(parts.resource, "replicasets" | "controllerrevisions")

@@ -1,6 +1,7 @@
 //! Creates the IPAddress of a cluster IP that has none, and keeps a ServiceCIDR as long as Services depend on it.
 //!
-//! The API writes an IPAddress with its Service. It is missing if the Service is older than that, or if it was deleted.
+//! The API writes an IPAddress together with its Service. The IPAddress is missing if the Service is from a release
+//! that did not do so yet, or if the IPAddress was deleted.
 
 use std::net::Ipv4Addr;
 
@@ -74,7 +75,8 @@ impl Range {
     }
 }
 
-/// Keeps the finalizer and the condition `Ready` of a ServiceCIDR, and lets a deleted one go once no Service needs it.
+/// Maintains the finalizer and the condition `Ready` of a ServiceCIDR, and removes the finalizer of a deleted
+/// ServiceCIDR once no Service needs it.
 fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &ReconcileContext) -> Result<(), LoadError> {
     let Some(mut range) = view.load_as::<kind::ServiceCidr>(key)? else { return Ok(()) };
     let is_kept = typed::Metadata(&range.value).finalizers().iter().any(|own| own == RANGE_FINALIZER);
@@ -111,8 +113,8 @@ fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &Reconcil
     Ok(())
 }
 
-/// Whether a Service has an address in `range` that is in no other range. If not, the plan relies on the ranges that
-/// overlap it.
+/// Whether a Service has an address in `range` that is in no other range. If not, the plan gets the precondition that
+/// the ranges which overlap `range` are unchanged.
 fn is_needed(plan: &mut Plan, view: &View<'_>, range: Option<Range>) -> Result<bool, LoadError> {
     let (Some(range), Ok(prefix)) = (range, KeyPrefix::resource(view.cluster.id(), INTERNAL_GROUP, ALLOCATED)) else {
         return Ok(false);

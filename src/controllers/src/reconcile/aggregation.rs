@@ -16,7 +16,7 @@ use crate::plan::{EventType, ObjectReference, Plan};
 use crate::typed::kind;
 use crate::view::{LoadError, View, parse_as};
 
-/// The label of default roles. Most have no other and are not cached.
+/// The label of the default roles. Most of them have no other label, and such roles are not in the controllers' cache.
 const DEFAULT_LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaults");
 
 /// The number of roles that are read at a time.
@@ -49,7 +49,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
         return Ok(plan);
     };
 
-    // Earlier releases have left the field `rules` to the manager that had applied the role.
+    // In earlier releases, the field `rules` stayed owned by the field manager that had applied the role.
     let is_unowned = !rules.is_empty() && apply::lacks_owner_of_rules(&loaded.value);
     if is_unowned || loaded.fields().rules() != rules {
         field::set(&mut loaded.value, &["rules"], rules);

@@ -190,7 +190,8 @@ fn is_mounted(
         return false;
     }
 
-    // Admission may have kept the taint of an earlier loss, so the condition counts too.
+    // The taint may be left from an earlier outage of the node, if admission has refused its removal. So the Node's
+    // condition counts too.
     let Some(tainted) = facts.unavailable_since else { return true };
     if facts.ready == Ready::Yes {
         return true;
@@ -231,7 +232,8 @@ fn attach(
             return Ok(());
         }
 
-        // The unchanged volume is an optimistic lock: if two nodes want it, only one plan can write this version.
+        // The plan rewrites the PersistentVolume unchanged, as an optimistic lock: if two nodes want it, only one plan
+        // can replace this version.
         let Some(unchanged) = view.load_if_current(volume.object)? else { return Ok(()) };
         plan.update(unchanged);
     }

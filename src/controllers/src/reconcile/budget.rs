@@ -24,7 +24,8 @@ use crate::view::{LoadError, ReconcileContext, View};
 
 /// How long an allowed eviction counts against the budget while its Pod is not being deleted.
 const EVICTION_TIMEOUT_SECS: u64 = 120;
-/// The time until an unknown scale is looked up again. It may appear without any change of a Pod.
+/// The delay before the replica count of a Pod's controller is looked up again, if it is unknown. It may become known
+/// without any change of a Pod.
 const RETRY_SECS: u64 = 30;
 
 /// The Pods that a budget covers: all that it selects, even if they are being deleted or have finished.
@@ -156,7 +157,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     view.cluster.tallies.keep(key, covered, pods);
 
     if budget.value == before {
-        // The Events were recorded with this status.
+        // These Events were already recorded when this same status was written.
         plan.events.clear();
     } else {
         plan.update(budget);

@@ -47,7 +47,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
 
-    // The claim, its volume and the order to restore a backup change together or not at all.
+    // The claim, its volume and the ConfigMap that asks to restore a backup into it change together or not at all.
     let group = plan.begin_group();
     let before = claim.value.clone();
     let mut binder = ClaimBinder { view, plan: &mut plan, claim: &mut claim, context };
@@ -100,8 +100,8 @@ fn users<'a>(view: &View<'a>, key: &Key) -> Vec<&'a Arc<Object>> {
     pods.filter(|pod| pod.uses_claim(parts.name)).filter(is_running).collect()
 }
 
-/// Whether a Pod still uses the claim. A stopped Pod that owns it does not count, because its deletion in the
-/// foreground waits for the claim.
+/// Whether a Pod still uses the claim. A stopped Pod that owns the claim does not count, because a foreground deletion
+/// of that Pod waits for the deletion of the claim.
 fn is_in_use(view: &View<'_>, claim: &StoredObject) -> Result<bool, LoadError> {
     for pod in users(view, &claim.key) {
         let may_wait = pod.deletion.is_some() && claim.controller().is_some_and(|owner| owner.uid == pod.uid);
@@ -167,7 +167,7 @@ impl<'a> ClaimBinder<'a> {
         Ok(class)
     }
 
-    /// Returns the node of the first Pod that uses the claim. A Pod that was created with its node has met no
+    /// Returns the node of the first Pod that uses the claim. A Pod that was created with a `nodeName` has bypassed the
     /// scheduler, which would have selected a node for the claim.
     fn node_of_first_user(&self) -> Option<&'a Arc<Object>> {
         let users = users(self.view, &self.claim.key).into_iter().filter(|pod| pod.deletion.is_none());
@@ -215,7 +215,7 @@ impl<'a> ClaimBinder<'a> {
         let source = match found {
             Ok(source) => source,
             Err(reason) => {
-                // No change wakes this controller when the source appears.
+                // No change wakes this controller when the claim's data source appears.
                 self.plan.requeue(self.context.now.plus_secs(SOURCE_RETRY_SECS));
                 self.report_failure(&stored_class, &reason);
                 return Ok(());
@@ -258,7 +258,7 @@ impl<'a> ClaimBinder<'a> {
             return Ok(());
         };
 
-        // The data of a deleted volume may be going already.
+        // The node may already be deleting the data of a deleted volume.
         if volume.is_terminating() && volume.fields().csi_driver() == LOCAL_VOLUMES {
             return Ok(());
         }
@@ -283,7 +283,8 @@ impl<'a> ClaimBinder<'a> {
                     format!("volume {name:?} already bound to a different claim."),
                 );
             }
-            // Any client can write the annotation, so only the status shows that the claim has had this volume.
+            // Any client can write the annotation that marks a claim as bound, so only the status shows that the claim
+            // has had this volume.
             None if was_bound && self.claim.fields().status_phase() == "Bound" => self.take(volume),
             None => match matching::find_mismatch(&volume, self.claim) {
                 Some(mismatch) => {
@@ -354,7 +355,8 @@ impl<'a> ClaimBinder<'a> {
             self.annotate(name, provisioner);
         }
 
-        // A provisioner that has been asked removes the node if it cannot serve it.
+        // A provisioner that has been asked removes the annotation with the selected node if it cannot provision a
+        // volume there.
         if let Some(node) = node
             && class.needs_node()
             && !is_asked

@@ -52,7 +52,7 @@ struct Member {
     readiness: Readiness,
 }
 
-/// One node, and the set's Pods there.
+/// A *site*: one node, and the DaemonSet's Pods there. The node is *wanted* if it should have a Pod.
 #[derive(Default)]
 struct Site {
     node: String,
@@ -62,7 +62,8 @@ struct Site {
     is_wanted: bool,
     /// A Pod that is already on the node may stay.
     may_stay: bool,
-    /// The node is ready again, and is not wanted only because it still has the taint of its absence.
+    /// The node is ready again, and the only reason why it is not wanted is that it still has the taint from its
+    /// outage.
     is_returning: bool,
     /// The Pods on the node: bound ones before unbound ones, and the oldest first.
     members: Vec<Member>,
@@ -235,7 +236,8 @@ impl DaemonSetReconciler<'_, '_> {
         let on_delete = self.set.fields().update_strategy_type().is_some_and(|kind| kind == "OnDelete");
 
         let wanted = i64::try_from(sites.iter().filter(|site| site.is_wanted).count()).unwrap_or(i64::MAX);
-        // No node is wanted during an outage. A percentage must still allow the surge that has begun.
+        // During an outage of all nodes, no node is wanted. A `maxSurge` in percent must still allow the surge that has
+        // begun.
         let wanted = wanted.max(1);
         let bound = |field: &str| {
             let value = self.set.fields().update_strategy_rolling_update().and_then(|rolling| rolling.get(field));
@@ -285,7 +287,8 @@ impl DaemonSetReconciler<'_, '_> {
         context: &ReconcileContext,
     ) -> Result<Vec<&'s Member>, LoadError> {
         if !site.exists {
-            // The node may register again. If it does not, `termination` removes the Pods that are bound to it.
+            // The Node is missing, but may register again. If it does not, the controller in `termination.rs` removes
+            // the Pods that are bound to it.
             let unbound = site.live().filter(|member| member.pod.pod().is_some_and(|facts| facts.node.is_empty()));
             return Ok(unbound.collect());
         }
@@ -349,7 +352,7 @@ impl DaemonSetReconciler<'_, '_> {
     ) -> Result<(), LoadError> {
         let is_updating = is_updating(sites);
         let mut occupied: Vec<&Site> = sites.iter().filter(|site| !site.members.is_empty()).collect();
-        // Pods on unwanted nodes go first, because they would stay once the other nodes are updated.
+        // Pods on unwanted nodes are deleted first, because they would stay once the other nodes are updated.
         occupied.sort_by_key(|site| site.is_wanted);
 
         let mut left = max_unavailable;

@@ -1,4 +1,4 @@
-//! Accepts the names of definitions of custom resources, and establishes the definitions.
+//! Accepts the names of CustomResourceDefinitions (*definitions*), and sets their condition `Established`.
 //!
 //! The key is that of an API group instead of a single definition. Names are unique within a group, so one plan decides
 //! on all of its definitions. Otherwise two plans could accept the same name for two definitions, because neither would

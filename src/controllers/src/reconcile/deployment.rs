@@ -4,7 +4,8 @@
 //! or its running Pods are counted, whichever are more, so that there are never more than `replicas + maxSurge`, even
 //! while surplus Pods are still being deleted.
 //!
-//! Each write of a set is admitted at once, so the later steps and the status build only on what will be stored.
+//! Each write of a set goes through admission as soon as it is planned, so the later steps and the status build only on
+//! what will be stored.
 
 mod revisions;
 mod scaling;

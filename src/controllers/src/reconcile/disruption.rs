@@ -52,8 +52,9 @@ impl<'a, 'v> Budgets<'a, 'v> {
     /// # Errors
     /// State could not be read.
     pub fn take(&mut self, pod: &Object, now: Timestamp) -> Result<bool, LoadError> {
-        // A Pod that is not ready does not count as healthy in any budget. On a node that is silent, but not yet taken for
-        // lost, it may well serve: the fault may be the control plane's.
+        // A Pod that is not ready does not count as healthy in any budget, so it can be evicted freely. The exception
+        // is a Pod whose node sends no heartbeats but does not count as lost yet. That Pod may still serve, since the
+        // fault may be the control plane's.
         if !self.view.is_ready(pod) && !super::node::readiness::may_serve(self.view, pod)? {
             return Ok(true);
         }

@@ -227,8 +227,9 @@ impl OpenSlices {
     }
 }
 
-/// A Pod whose Node is missing enters no slice. It stays in its slice until it changes, since the Node may register again
-/// at once. Returns one of the members that are taken out.
+/// Takes out the members whose Node is missing, so that they enter no slice. A Pod that is in a slice already stays
+/// there until the Pod changes, since the Node may register again at once. Returns one of the members that are taken
+/// out.
 fn skip_members_without_node(
     members: &mut Vec<Arc<Member>>,
     existing: &[Loaded<kind::EndpointSlice>],

@@ -12,13 +12,14 @@ use crate::reconcile::job::backoff;
 use crate::reconcile::termination::is_kept_by_workload;
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// The lowest limit. A tenant's small budget must not delete the logs of Pods that have just ended, nor the failures
-/// that a Job backs off from.
+/// The lowest limit. Even a tenant with a small budget for stored objects must keep the logs of Pods that have just
+/// ended, and the failed Pods from which a Job computes its back-off.
 pub(crate) const KEPT_MIN: usize = 10;
 /// The interval of checks. The limit also depends on the tenant's budget and on its other clusters, whose changes do
 /// not wake this controller.
 const CHECK_EVERY_SECS: u64 = 20;
-/// An end that is further in the future comes from a wrong clock, and would let its Pod outlast all later ones.
+/// An end time that is further in the future than this comes from a wrong clock, and would let its Pod outlast all Pods
+/// that end later.
 const CLOCK_SKEW_SECS: u64 = 120;
 
 /// Returns the key under which this work is queued. No Pod has it, since it has no namespace.
@@ -51,7 +52,7 @@ pub(super) fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<P
         return Ok(plan);
     }
 
-    // A Workload would run a deleted Pod again.
+    // The Pods of a Workload are spared, because the Workload would run a deleted Pod again.
     let pods = view.cluster.resource("", "pods", "");
     let mut finished: Vec<_> = pods.filter(|pod| pod.is_finished_pod() && !is_kept_by_workload(view, pod)).collect();
     finished.sort_by_cached_key(|pod| (rank_pod(pod, context.now), pod.revision));

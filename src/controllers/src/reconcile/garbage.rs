@@ -29,7 +29,8 @@ const ORPHAN_RETRY_SECS: u64 = 30;
 const NAMESPACES_MAX: usize = 100;
 /// Most missing owners of one object that are looked for in them.
 const SEARCHED_OWNERS_MAX: usize = 8;
-/// Most owners of one object whose versions a plan requires: a transaction has a limited number of compares.
+/// Most owners of one object whose revisions are preconditions of a plan: a transaction has a limited number of
+/// preconditions.
 const GUARDED_OWNERS_MAX: usize = 8;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -117,7 +118,8 @@ fn delete_dependents(
         if plan.is_full() {
             return Ok(());
         }
-        // A reference that has the uid but resolves to another object never blocks: it would never be removed.
+        // A reference that has the owner's uid but resolves to another object does not block the owner's deletion: that
+        // reference would never be removed.
         blocked |= dependent.owners.iter().any(|reference| {
             let resolves_here = || view.cluster.owner_key(dependent, reference).is_ok_and(|key| key == owner.key);
             reference.uid == owner.uid && reference.blocks && resolves_here()

@@ -29,8 +29,8 @@ const INGRESS: [&str; 3] = ["status", "loadBalancer", "ingress"];
 const NODES_MAX: usize = 100;
 /// Most ports in the status of a Service, in which each address lists all ports. More would not fit into an object.
 const LISTED_PORTS_MAX: usize = 40_000;
-/// The ports that no Service gets, each with its user. Without them, hosts could not be reached or not reach each
-/// other.
+/// The ports that no Service gets, each with what uses it. If a Service took one, hosts could not be reached or could
+/// not reach each other.
 const RESERVED: [(&str, u16, &str); 4] =
     [("TCP", 22, "SSH"), ("TCP", API_PORT, "the API"), ("TCP", 7443, "Raft"), ("UDP", 4789, "the Pod network")];
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
@@ -295,7 +295,8 @@ fn write_status(
         }
     };
 
-    // Nodes take an address only for the ports that are listed with it, so never for one that is not checked yet.
+    // Nodes serve an address only on the ports that are listed with it, so never on a new port that this controller has
+    // not checked yet.
     let ports: Vec<Value> = ports.iter().map(|port| json!({"port": port.number, "protocol": port.protocol})).collect();
     let ingress = addresses.iter().map(|address| json!({"ip": address, "ipMode": "VIP", "ports": ports}));
     field::set(&mut service.value, &INGRESS, ingress.collect::<Vec<_>>());

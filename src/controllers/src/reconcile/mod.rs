@@ -95,7 +95,8 @@ impl Controller {
     /// # Errors
     /// State could not be read.
     pub fn reconcile(self, view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
-        // A pause ends when its owner gets another spec.
+        // The object may be *paused*: backed off because its plans keep repeating the same work. The pause ends when
+        // the object's spec changes.
         let view = &match view.pause {
             Some(pause) if pause.spec == SpecVersion::load(view, key)? => {
                 View { allowance: Allowance::Refused(&pause.message), ..*view }
@@ -105,7 +106,8 @@ impl Controller {
 
         let mut plan = self.plan(view, key, context)?;
 
-        // The API refuses creations there to clients too: a namespace that is being deleted would never become empty.
+        // Nothing is created in a namespace that is being deleted, or it would never become empty. The API refuses this
+        // to clients too.
         if plan.creates_objects() && view.cluster.is_terminating(key.parts().namespace) {
             return Ok(Plan::nothing());
         }

@@ -102,7 +102,8 @@ fn create_cluster_objects(plan: &mut Plan, view: &View<'_>, context: &mut Reconc
 
         let mut stored = parse(&place, &record)?;
         if own.binds_another_role(&stored.value) {
-            // Its deletion causes another reconcile, which creates it again.
+            // A binding's role cannot be changed. Deleting the binding causes another reconcile, which creates it
+            // again.
             plan.delete(&place, stored.revision);
         } else if own.repair(&mut stored.value) {
             plan.update(stored);

@@ -1,6 +1,6 @@
-//! Node lifecycle: a node without heartbeats becomes unreachable and its Pods not ready, taints follow its state and evict
-//! Pods, and draining nodes are emptied. The [brake](crate::view::brake) decides when a node that is not ready gets the taint
-//! that evicts.
+//! Node lifecycle: a node without heartbeats becomes unreachable and its Pods not ready, taints follow its state and
+//! evict Pods, and draining nodes are emptied. The [brake](crate::view::brake), a rate limit on evictions, decides when
+//! a node that is not ready gets the taint that evicts. With that taint, the node counts as *lost*.
 //!
 //! Pods of Workloads are left to the Workload's controller.
 
@@ -28,7 +28,8 @@ const TWIN_LABELS: [(&str, &str); 2] =
     [("kubernetes.io/os", "beta.kubernetes.io/os"), ("kubernetes.io/arch", "beta.kubernetes.io/arch")];
 /// Pause before an eviction that a disruption budget does not allow is retried.
 const EVICTION_RETRY_SECS: u64 = 5;
-/// A node counts as new for this long. An older node was announced by an earlier leader.
+/// A node counts as new for this long. For an older node, an earlier leader has recorded the Event about its
+/// registration.
 const NEW_NODE_SECS: u64 = 60;
 
 /// Reconciles the Node at `key`.
@@ -171,7 +172,7 @@ fn update_node(
     mut node: Loaded<kind::Node>,
     context: &ReconcileContext,
 ) -> Result<taint::Standing, LoadError> {
-    // Nothing is held against a node before its first report or its timeout.
+    // A new node is not treated as unhealthy before it has reported once or has reached its timeout.
     let has_reported = condition::get(&node.value, "Ready").is_some();
     let ready = match object.node() {
         Some(facts) if has_reported => facts.ready,
@@ -230,13 +231,14 @@ fn drain(plan: &mut Plan, view: &View<'_>, node: &Object, context: &ReconcileCon
     let is_daemon = |pod: &Object| pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
     let pods = view.cluster.on_node(node.name());
 
-    // A Pod whose deletion is refused must neither use a budget nor fail the group of the others.
+    // Each deletion is first tried on a scratch plan. A Pod whose deletion admission refuses must neither use up a
+    // disruption budget, nor fail the other deletions, which are admitted together.
     let mut deletable = Vec::new();
     for pod in pods.filter(|pod| pod.is_active_pod() && taint::is_evictable(view, pod) && !is_daemon(pod)) {
         if disrupt_pod(&mut Plan::nothing(), view, pod, Disruption::Eviction, context.now)?.is_none() {
             deletable.push(pod);
         } else {
-            // The plan gets the same refusal, reports it, and tries again later.
+            // Repeat the deletion on the real plan, which gets the same refusal, reports it, and tries again later.
             disrupt_pod(plan, view, pod, Disruption::Eviction, context.now)?;
         }
     }

@@ -134,8 +134,8 @@ impl History {
         let template = owner.revisioned_fields().template().cloned().unwrap_or_default();
         let number = self.revisions.last().map_or(0, Revision::number).saturating_add(1);
 
-        // Release 0.4.0 has given a revision that was being deleted a successor, whose number may be lower. The Pods
-        // name the successor.
+        // Release 0.4.0 replaced a revision that was being deleted with a successor that has the same template, and
+        // whose number may be lower. The Pods name the successor, so it is preferred.
         let equal = self.revisions.iter().enumerate().filter(|(_, revision)| revision.has_wanted_template);
         if let Some((index, _)) = equal.max_by_key(|(_, revision)| !revision.object.is_terminating()) {
             if index + 1 < self.revisions.len() {
@@ -201,7 +201,8 @@ impl History {
         &self.revisions
     }
 
-    /// Writes the revisions that have changed. Returns whether the newest one is admitted: no Pod may name it otherwise.
+    /// Writes the revisions that have changed. Returns whether the newest revision has passed admission: no Pod may
+    /// name it otherwise.
     pub(super) fn write_changes(&self, plan: &mut Plan, view: &View<'_>, now: Timestamp) -> Result<bool, LoadError> {
         let Some((newest, older)) = self.revisions.split_last() else { return Ok(true) };
         for revision in older.iter().filter(|revision| revision.change == Change::Updated) {

@@ -86,8 +86,8 @@ pub(super) fn read_history_limit(set: &Loaded<impl Revisioned>) -> usize {
     usize::try_from(set.revisioned_fields().revision_history_limit().unwrap_or(10)).unwrap_or(usize::MAX)
 }
 
-/// Writes the status if it has changed or the plan creates objects. Otherwise a plan with writes relies on the set's
-/// version.
+/// Writes the status if it has changed or the plan creates objects. Otherwise a plan with writes gets the precondition
+/// that the set is unchanged.
 pub(super) fn write_status(plan: &mut Plan, mut set: Loaded<impl Revisioned>, status: Value) {
     if *field::at(&set.value, &["status"]) != status || plan.creates_objects() {
         field::set(&mut set.value, &["status"], status);

@@ -130,7 +130,8 @@ impl Slices<'_> {
             unwritten.refusal = unwritten.refusal.or(plan.admit_group(request, view, context.now)?);
         }
 
-        // A webhook may undo these updates each time, so they must not take the room of changed endpoints.
+        // These updates change only metadata, and a webhook may undo them each time. They come last, so that they do
+        // not fill the plan before the slices with changed endpoints.
         for slice in relabeled {
             if plan.is_full() {
                 break;

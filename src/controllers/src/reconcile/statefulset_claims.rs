@@ -247,7 +247,7 @@ impl<'a, 'v> Claims<'a, 'v> {
             if let Some(refusal) = plan.admit_group(group, self.view, now)? {
                 return Ok(OwnerChange::Refused(refusal.message));
             }
-            // A mutation may have restored the claim.
+            // A mutating webhook or policy may have undone the change, in which case the plan has no new write.
             if plan.writes.len() > writes_before {
                 let was_owned = cached.owners.iter().any(|owner| is_ours(&owner.uid));
                 change = if was_owned { OwnerChange::Replaced } else { OwnerChange::Added };

@@ -40,7 +40,8 @@ pub fn evicts(node: &NodeFacts) -> bool {
     node.taints.iter().any(|taint| taint.effect == EFFECT)
 }
 
-/// Whether the control plane may evict the Pod: it has its origin in the API, and is not moved by its Workload's controller.
+/// Whether the control plane may evict the Pod: it is not the mirror of a static Pod, and is not moved by its
+/// Workload's controller.
 pub(super) fn is_evictable(view: &View<'_>, pod: &Object) -> bool {
     let is_mirror = pod.controller().is_some_and(|owner| owner.kind == "Node");
     !is_mirror && !is_kept_by_workload(view, pod)
@@ -73,7 +74,8 @@ pub(super) fn evict(
         if !is_silent_agent || !pod.finalizers.is_empty() || has_identity(pod) {
             evict_pod(plan, view, pod, context.now)?;
         } else if pod.deletion.is_none() {
-            // The agent cannot report its end, and stops Pods that are no longer assigned when it reconnects.
+            // The silent agent cannot report the Pod's end, so the Pod is removed at once. When the agent reconnects,
+            // it stops the Pods that are no longer assigned to it.
             let group = plan.begin_group();
             report_pod(plan, pod, "Marking for deletion");
             plan.delete_cached(pod);
@@ -83,13 +85,13 @@ pub(super) fn evict(
     Ok(())
 }
 
-/// Writes into the Pod why it has to leave, and deletes it once it says so. Watchers then learn the reason even of a Pod
-/// that vanishes at once.
+/// Writes the reason for the eviction into the Pod's condition `DisruptionTarget`, and deletes the Pod once that
+/// condition is stored. Watchers then learn the reason even for a Pod that vanishes at once.
 fn evict_pod(plan: &mut Plan, view: &View<'_>, pod: &Object, now: Timestamp) -> Result<(), LoadError> {
     let Some(mut loaded) = view.load_if_current(pod)? else { return Ok(()) };
     let reason = condition::get(&loaded.value, DISRUPTION_TARGET).map_or("", |known| typed::Condition(known).reason());
 
-    // A node would write its own reason again.
+    // `TerminationByKubelet` is not replaced, because the node would write it again.
     if ![Disruption::Taint.reason(), "TerminationByKubelet"].contains(&reason) {
         report_pod(plan, pod, "Marking for deletion");
         record_disruption(&mut loaded.value, Disruption::Taint, now);

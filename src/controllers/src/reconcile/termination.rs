@@ -95,7 +95,7 @@ fn collect_orphan(
     node: &str,
     context: &ReconcileContext,
 ) -> Result<(), LoadError> {
-    // The Workload's controller moves the slot and records the reason.
+    // A Workload's controller replaces its own Pods, and records the reason.
     if pod.deletion.is_none() && is_kept_by_workload(view, pod) {
         return Ok(());
     }
@@ -114,7 +114,7 @@ fn collect_orphan(
             if end_pod(plan, view, pod, Some(Disruption::NodeGone), context.now)? {
                 plan.record_event(pod.reference(), EventType::Warning, "NodeGone", format!("Node {node} is gone"));
             }
-            // A Pod that must not be deleted still fails, so that its owner replaces it.
+            // If admission refuses the deletion, the Pod is still marked as failed, so that its owner replaces it.
             if plan.admit_group(group, view, context.now)?.is_some() {
                 collect_pod(plan, view, pod, Some(Disruption::NodeGone), context.now)?;
             }

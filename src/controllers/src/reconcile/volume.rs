@@ -1,5 +1,6 @@
 //! PersistentVolumes: their phase, and their reclamation once their claim is gone. A local directory with the policy
-//! `Delete` stays for as long as an undo can bring its claim back. Then a *cleaner* Pod on its node removes it.
+//! `Delete` stays for as long as an *undo*, which restores deleted objects from the cluster's history, can bring its
+//! claim back. Then a *cleaner* Pod on its node removes the directory.
 
 mod review;
 
@@ -44,7 +45,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let kept_until = if is_left { find_end_of_keeping(view, &volume, context.now)? } else { None };
     let is_kept = kept_until.is_some() && !volume.is_terminating();
     if is_kept || !(matches!(relation, Relation::Unwanted | Relation::Left) && deletes_data(&volume)) {
-        // The volume was rescued before its node has deleted the data.
+        // The volume's data is no longer to be deleted, and its node has not deleted it yet. So the cleaner Pod must
+        // go.
         if let Some(pod) = find_cleaner(view, &volume)
             && delete_pod(&mut plan, view, pod, context.now)?.is_some()
         {
@@ -146,7 +148,8 @@ fn build_claim_key(view: &View<'_>, volume: &Loaded<kind::PersistentVolume>) -> 
     view.cluster.key("", "persistentvolumeclaims", volume.claim_ref_namespace(), volume.claim_ref_name())
 }
 
-/// Returns whether the claim of a volume is gone. The plan then holds only until an undo brings it back.
+/// Returns whether the claim of a volume is gone. Adds a precondition, so that the plan fails if an undo brings the
+/// claim back first.
 fn rely_on_absent_claim(
     plan: &mut Plan,
     view: &View<'_>,
@@ -272,9 +275,10 @@ fn clean(
     }
 
     if view.cluster.get(&key).is_none() {
-        // An admission rule against deleting the volume is meant for its data, which goes first, so a trial plan asks
-        // about the deletion now. The trial is never written: it is returned only without the deletion, or to have its
-        // questions answered.
+        // An admission rule against deleting the volume is meant to protect its data, but the data is deleted before
+        // the volume. So a trial plan asks admission about the volume's deletion now. That deletion is never written:
+        // the trial is returned only if admission has refused the deletion, or so that the runtime fetches the missing
+        // answers of webhooks.
         let mut trial = Plan::nothing();
         let request = trial.begin_group();
         trial.delete(&volume.key, volume.revision);

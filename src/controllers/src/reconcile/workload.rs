@@ -38,6 +38,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(refusal) = plan_slots(&mut plan, view, key, Reach::All, &mut context.clone())? else { return Ok(plan) };
 
+    // Admission has refused to store the changed Workload, so plan again without the Pods that depend on that change.
     // The Pod of a slot that is not stored would be deleted again, and a move that is not counted would be repeated.
     let mut reduced = Plan::nothing();
     reduced.requeue_at = plan.requeue_at;
@@ -299,7 +300,8 @@ impl SlotReconciler<'_, '_> {
             (Some(reason), None) => {
                 self.create_pod(&slot, &[(REPLACES, &pod.uid), (MESSAGE, &reason)], context)?;
             }
-            // A replacement that only spreads the Pods better may never find a node, so it gives way.
+            // A replacement that only spreads the Pods better may never find a node, so it is dropped for one that is
+            // needed.
             (Some(reason), Some(waiting)) if !self.is_current(&waiting) || spreads(&waiting) => {
                 if self.discard_pod(&waiting, context)? {
                     self.create_pod(&slot, &[(REPLACES, &pod.uid), (MESSAGE, &reason)], context)?;

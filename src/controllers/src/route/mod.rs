@@ -2,6 +2,9 @@
 //!
 //! [`work_of`] is the entry point. Its helpers each add the work for one reason to a set. `services.rs` and
 //! `storage.rs` have the reasons that concern Services and volumes.
+//!
+//! A unit of *work* is a controller with a key to reconcile. An object is *followed* if its changes cause work although
+//! it is not cached, and *plain* if it is neither cached nor followed. A *definition* is a CustomResourceDefinition.
 
 mod services;
 mod storage;
@@ -150,7 +153,8 @@ fn work_without_pods_of_node(cluster: &Cluster, change: &Change, deleted_uid: Op
     if let Some(uid) = deleted_uid {
         for dependent in cluster.owned_by(uid) {
             into.insert((Controller::Garbage, dependent.key.clone()));
-            // Garbage collection does not change a Pod that is being deleted, so nothing else would release it.
+            // Garbage collection does not change a Pod that is being deleted, so nothing else would remove the
+            // finalizer of its Job.
             if dependent.deletion.is_some() && job::is_tracked(dependent) {
                 into.insert((Controller::Termination, dependent.key.clone()));
             }

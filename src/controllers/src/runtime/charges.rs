@@ -1,5 +1,6 @@
 //! [`Charges`]: serializes the plans that charge the same ResourceQuota. Only one of them could succeed, so the others
-//! wait for it.
+//! wait for it. A *plan* is the transaction that one reconcile has decided on, and *work* is a controller with a key to
+//! reconcile.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -1,5 +1,8 @@
 //! [`Index`]: the controllers' cache of one cluster. Every replica keeps it current, and the leader runs the
 //! controllers on it.
+//!
+//! A unit of *work* is a controller with a key to reconcile. In a *resync*, a new leader queues the work of every
+//! cached object.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,9 +31,9 @@ pub(super) struct Index {
     pub(super) shared: Arc<Shared>,
     pub(super) inbox: RunnerInbox<Box<PendingEvent>>,
     pub(super) cache: Cache,
-    /// The last changes that were followed without acting on them.
+    /// The last changes that this replica has cached without running the controllers for them.
     pub(super) recent: VecDeque<(Instant, Noted)>,
-    /// The memory of the present leadership; `None` on a follower.
+    /// The controllers' in-memory state for the present leadership; `None` on a follower.
     pub(super) memory: Option<Box<Memory>>,
 }
 
@@ -43,7 +46,7 @@ pub(super) struct Cache {
 pub(super) struct Noted {
     key: Key,
     revision: Revision,
-    /// The change; `None` for an object that is neither cached nor followed.
+    /// The change; `None` for an object that is not cached, and whose changes the controllers do not track either.
     pub(super) change: Option<Change>,
     deleted_uid: Option<Text>,
 }
@@ -61,8 +64,9 @@ impl ClusterRunner for Index {
         Ok(vec![KeyPrefix::cluster(cluster)?])
     }
 
-    /// Whether a change wakes an idle cluster. The addresses of the API do not: they are written into all clusters when
-    /// a replica is lost, and make no work in a cluster without nodes. Nor do Leases, which are renewed all the time.
+    /// Whether a change wakes an idle cluster. The Endpoints of the API server do not: they are written into all
+    /// clusters when a replica is lost, and make no work in a cluster without nodes. Nor do Leases, which are renewed
+    /// all the time.
     fn is_woken_by(key: &Key) -> bool {
         !is_ignored(key) && !is_address_of_api(key) && key.parts().group != "coordination.k8s.io"
     }
@@ -85,7 +89,8 @@ impl ClusterRunner for Index {
         let now = Instant::now();
         for event in &batch.events {
             let Some(noted) = self.cache.take(event, &self.shared, &mut self.inbox.cache_size) else { continue };
-            // A deletion is kept beyond `RECENT_MAX`, because no resync finds the work that it leaves.
+            // A deletion is kept beyond `RECENT_MAX`, because a resync sees only existing objects, and would miss the
+            // work that the deletion causes.
             while self.recent.front().is_some_and(|(at, oldest)| {
                 *at + RECENT < now || (self.recent.len() >= RECENT_MAX && oldest.deleted_uid.is_none())
             }) {
@@ -105,7 +110,8 @@ impl ClusterRunner for Index {
     }
 
     async fn lead(&mut self, leader: LeaderId, changes: &mut Changes) -> Result<(), RunnerError> {
-        // A tally may remember a plan whose outcome is unknown.
+        // The counts that controllers keep between reconciles may include the effect of a plan whose outcome is
+        // unknown.
         self.cache.cluster.tallies.clear();
         Box::pin(Runner::new(self, leader).run(changes)).await
     }
@@ -144,7 +150,8 @@ fn is_address_of_api(key: &Key) -> bool {
 
 fn read(key: &Key, record: &Record) -> Option<Object> {
     let read = Object::read(key, Revision::new(record.mod_revision), &record.value);
-    // The cached version from before stays, so that a corrupt record gets nothing deleted.
+    // The earlier cached version stays, so that controllers do not take a corrupt object for deleted, and delete
+    // anything because of that.
     read.inspect_err(|error| tracing::error!(?key, %error, "corrupt object")).ok()
 }
 
@@ -303,8 +310,8 @@ mod tests {
         replica.shutdown().await;
     }
 
-    /// A new leader finishes a recent deletion, whether it queues it at once or in a later turn. No resync finds this
-    /// work.
+    /// A new leader finishes the work of a recent deletion, whether it queues that work at once or in a later iteration
+    /// of its loop. No resync finds this work.
     #[tokio::test]
     async fn a_new_leader_finishes_recent_deletions() {
         for age in [Duration::ZERO, UNSEEN] {

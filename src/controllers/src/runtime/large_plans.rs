@@ -1,4 +1,8 @@
-//! [`LargePlans`]: the owners of one cluster that wait to create large objects. They take turns, and other work goes on.
+//! [`LargePlans`]: a waiting line for the owners of one cluster, such as ReplicaSets, that want to create large
+//! objects. After each plan that creates such objects there is a pause, and then the next owner in the line has its
+//! *turn*. Other reconciles go on meanwhile.
+//!
+//! A *plan* is the transaction that one reconcile has decided on, and *work* is a controller with a key to reconcile.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -1,4 +1,5 @@
-//! Runs the controllers: every replica keeps an index of each cluster that is not idle, and the leader acts on it.
+//! Runs the controllers. Every replica keeps an *index* (a cache of the objects) of each cluster that is not idle. The
+//! leader has a *runner* for each index: a loop that reconciles the cluster's objects and writes the resulting *plans*.
 //!
 //! All writes go through `propose_local`, which fails once the leadership has ended: a runner that has not noticed the
 //! end yet can do no harm.
@@ -135,7 +136,8 @@ impl Controllers {
         Self { root_ca: Arc::new(root_ca), ..self }
     }
 
-    /// Keeps the data of a deleted claim for as long as the history has that claim.
+    /// Keeps the data of a deleted PersistentVolumeClaim for as long as the claim can be restored from the cluster's
+    /// history.
     #[must_use]
     pub fn keeping_data_for(self, history_window: Duration) -> Self {
         Self { history_window: Some(history_window), ..self }
@@ -255,7 +257,8 @@ impl Controllers {
         }
     }
 
-    /// Lets time count against silent nodes as long as this process runs and a majority answers it.
+    /// Confirms regularly that this leader runs and that a majority answers it. Only such time counts towards the
+    /// heartbeat timeouts of nodes.
     async fn keep_confirmed(&self) {
         loop {
             if self.replica.read(Consistency::Linearizable, CONFIRM_INTERVAL).await.is_ok() {

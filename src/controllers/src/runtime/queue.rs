@@ -1,6 +1,9 @@
 //! [`Queue`]: the work queue of one cluster, which decides which key is reconciled next. Work is queued once however
 //! often it is pushed, is never done twice at the same time, backs off exponentially after failures, and waits until
 //! the view shows its own last write.
+//!
+//! A unit of *work* is a controller with a key. The *view* is the cached state that reconciles read. A write *can wait*
+//! if it only updates counts in a status.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -316,7 +319,7 @@ mod tests {
         assert!(queue.is_due(&work("a"), now + PACE));
     }
 
-    /// Work that took long is repeated later, however often it is pushed, unless there is a hurry. Short work is not
+    /// Work that took long is repeated later, however often it is pushed, unless `hurry` is called. Short work is not
     /// delayed.
     #[test]
     fn long_work_rests() {

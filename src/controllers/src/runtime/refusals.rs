@@ -1,6 +1,9 @@
-//! [`Refusals`]: handles plans that are refused as a whole, because they exceed the tenant's budget, the memory or the
-//! disk, or are too large. Such a plan is tried with half as many new objects, down to one, so that all room is used.
-//! If that is refused too, the controller gets the reason, and creates nothing until a pause has ended.
+//! [`Refusals`]: handles plans that are refused as a whole, because they exceed the tenant's storage budget, the memory
+//! or the disk, or are too large. Such a plan is tried with half as many new objects, down to one, so that all room is
+//! used. If that is refused too, the controller gets the reason, and creates nothing until a pause has ended.
+//!
+//! A *plan* is the transaction that one reconcile has decided on, and *work* is a controller with a key to reconcile. A
+//! plan's *admitted* objects are the new objects in it, which have passed admission.
 
 use std::collections::HashMap;
 use std::time::Duration;

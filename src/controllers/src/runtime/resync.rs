@@ -1,4 +1,5 @@
-//! [`Resync`]: queues the work of every cached object, in steps so small that new changes do not wait behind it.
+//! [`Resync`]: queues the *work* (a controller with a key to reconcile) of every cached object, in steps so small that
+//! new changes do not wait behind it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -57,7 +58,8 @@ impl Resync {
         }
 
         if self.is_collected {
-            // A busy queue gets as much as it has, so that the resync ends under load too.
+            // A step adds at least as many entries as are waiting in the queue already, so that the resync ends under
+            // load too.
             let count = WORK_MAX.max(queue.count_ready());
             for _ in 0..count {
                 let Some((_, work)) = self.work.pop_first() else { break };

@@ -1,5 +1,5 @@
-//! [`Retries`]: counts the writes that wait to be sent to the webhooks of a cluster again. The more there are, the longer
-//! each waits.
+//! [`Retries`]: counts the writes that the admission webhooks of a cluster have refused, and that wait to be retried.
+//! The more there are, the longer each waits. They are counted by *work*: a controller with the key that it reconciles.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,5 @@
-//! Tests of the index through changes of the leader, and of the resync of a new leader.
+//! Tests of the *index* (the controllers' cache of one cluster) through changes of the leader, and of the *resync*, in
+//! which a new leader queues a reconcile for every cached object.
 
 use std::collections::BTreeSet;
 
@@ -88,7 +89,8 @@ async fn a_kept_index_equals_a_listed_one() {
     assert!(reconciles > 100, "only {reconciles} reconciles");
 }
 
-/// The steps of a resync queue what the creation of all objects would, each a little, and each key once.
+/// Together, the steps of a resync queue the same work as the creation of all objects would. Each step queues only a
+/// little, and each key is queued once.
 #[test]
 fn a_resync_in_steps_queues_everything() {
     let drain =
@@ -125,7 +127,7 @@ fn a_resync_in_steps_queues_everything() {
     }
 }
 
-/// A resync that shares the queue with other work gets as much of it as that work has.
+/// If the queue has other work, a step of a resync adds as many entries as that work has.
 #[test]
 fn a_resync_keeps_up_with_a_busy_queue() {
     let key = |name: String| Key::new("default", "", "nodes", "", &name).expect("valid");
@@ -149,7 +151,8 @@ fn a_resync_keeps_up_with_a_busy_queue() {
     assert!(queue.count_ready() >= 220, "the first step with work has queued all of it");
 }
 
-/// The addresses of the API wake no idle cluster, but those of a user's Service do.
+/// A change of the API server's Endpoints wakes no idle cluster, but a change of the Endpoints of a user's Service
+/// does.
 #[test]
 fn an_idle_cluster_sleeps_through_the_loss_of_a_replica() {
     use quilt_raft::ClusterRunner;

@@ -200,7 +200,8 @@ fn a_collected_pod_with_a_finalizer_gets_its_grace_period() {
     assert_eq!(world.get(&key).expect("present")["metadata"]["deletionGracePeriodSeconds"], 60);
 }
 
-/// After the allowed Pods, each round of questions to the webhook finds room for only one more deletion.
+/// Many deletions are refused. Once the plan has the allowed Pods, each round of questions to the webhook leaves room
+/// for only one more deletion to ask about.
 #[test]
 fn a_long_row_of_refusals_does_not_hold_up_the_allowed_writes() {
     const PROTECTED: usize = 20;

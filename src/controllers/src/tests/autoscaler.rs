@@ -1,4 +1,5 @@
-//! Tests of autoscalers, with agents that report the usage of the Pods.
+//! Tests of autoscalers, with agents that report the usage of the Pods. A *world* is a cluster in memory with its
+//! controllers, and an *adapter* is a server of custom or external metrics.
 
 use std::sync::Arc;
 
@@ -365,7 +366,7 @@ fn follow_cpu_and_queue() -> Value {
     json!({"metrics": [external, cpu], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}})
 }
 
-/// The answer describes the replicas that there were at its request.
+/// An adapter's answer describes the replicas that existed when it was requested.
 #[test]
 fn a_late_answer_counts_unless_the_target_was_scaled_meanwhile() {
     for (cpu_nano, scaled, expected) in [(SECOND / 10, 2, 4), (SECOND * 3 / 4, 3, 3)] {
@@ -442,7 +443,7 @@ fn a_wait_ends_although_the_replicas_keep_changing() {
     assert!(conditions.contains("the replicas of the target have changed before"), "{conditions}");
 }
 
-/// Fills the external API with more requests than it is sent at a time.
+/// Queues more requests for the external metrics API than are sent to it at a time.
 fn congest_adapter(world: &World) {
     let now_ms = world.cluster_ms;
     let times = Times { now_ms, begun_ms: now_ms, timed_out_ms: None, scaled_ms: 0 };

@@ -8,7 +8,7 @@ use crate::plan::pods::controller_reference;
 use crate::view::work::Controller;
 use crate::world::World;
 
-/// Returns a world with a custom object, and the reference to that object.
+/// Returns a cluster with a custom object, and the owner reference to that object.
 fn start_with_database(subresources: &Value) -> (World, Value) {
     let mut world = World::new();
     world.node("n1");
@@ -37,7 +37,8 @@ fn budget_key() -> Key {
     World::key("policy", "poddisruptionbudgets", "default", "all")
 }
 
-/// Evicts one Pod after the other under `maxUnavailable: 1`, while the earlier ones terminate. Returns how many could go.
+/// Evicts one Pod after the other under `maxUnavailable: 1`, while the earlier ones terminate. Returns how many could
+/// be evicted.
 fn count_evictions(world: &mut World) -> usize {
     world.put(&budget_key(), json!({"metadata": {"generation": 1}, "spec": {"maxUnavailable": 1, "selector": {}}}));
 

@@ -1,4 +1,5 @@
-//! Tests of PersistentVolumeClaims, the volumes that they get, and the deletion of both.
+//! Tests of PersistentVolumeClaims, the volumes that they get, and the deletion of both. A *world* is a cluster in
+//! memory with its controllers. A *cleaner* is the Pod that deletes the directory of a volume.
 
 use quilt_proto::Key;
 use quilt_values::volumes::{ATTRIBUTES_PROTECTION, SELECTED_NODE};
@@ -87,7 +88,7 @@ fn a_claim_gets_a_directory_of_a_node() {
     assert!(world.all("", "pods").is_empty());
 }
 
-/// The volume goes with its node, and a directory is never shared between nodes.
+/// The volume is deleted with its node, and a directory is never shared between nodes.
 #[test]
 fn a_volume_belongs_to_one_node() {
     let mut world = World::new();
@@ -167,7 +168,8 @@ fn data_that_is_not_wanted_is_deleted_at_once() {
     }
 }
 
-/// A user or the agent deletes a volume whose data would still be kept for an undo.
+/// A user or the agent deletes a volume whose data would still be kept, so that the deletion of its claim could be
+/// undone.
 #[test]
 fn an_early_deletion_has_an_event() {
     let (mut world, volume, claim) = bound_volume();
@@ -196,8 +198,8 @@ fn the_cleaner_of_a_rescued_volume_is_taken_back() {
     }
 }
 
-/// Otherwise the volume's cleaner Pod would wait, and delete the data as soon as the other volume is deleted, even with
-/// `Retain`.
+/// A released volume is removed without deleting its directory if another volume has the same handle. Otherwise its
+/// cleaner Pod would wait, and delete the data as soon as the other volume is deleted, even with `Retain`.
 #[test]
 fn a_volume_leaves_its_directory_to_another_with_the_same_handle() {
     for (node, is_left) in [("n1", true), ("n2", false)] {
@@ -308,7 +310,7 @@ fn a_directory_is_made_on_the_selected_node() {
     assert_eq!(phase(&world, &key), "Lost");
 }
 
-/// A waiting claim takes no volume by itself. Its provisioner is asked once it has a node.
+/// A claim that waits for its first consumer takes no volume by itself. Its provisioner is asked once it has a node.
 #[test]
 fn another_provisioner_makes_the_volume() {
     let mut world = World::new();
@@ -391,7 +393,7 @@ fn a_volume_is_attached_where_its_pod_is() {
     assert_eq!(nodes(&mut world), ["n1"]);
     assert_eq!(attached(&world), json!([{"name": NAME, "devicePath": ""}]));
 
-    // A ready node may still have the taint of an earlier loss.
+    // A ready node may still have the taint from an earlier outage.
     let taint =
         json!({"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "timeAdded": "2020-01-01T00:00:00Z"});
     world.change(&first, |node| node["spec"]["taints"] = json!([taint]));
@@ -467,7 +469,8 @@ fn a_reserved_volume_must_be_large_enough() {
     assert_eq!(phase(&world, &key), "Pending");
 }
 
-/// Otherwise another claim could get the data that this one still uses.
+/// A bound claim binds its volume again if a client has freed the volume. Otherwise another claim could get the data
+/// that this claim still uses.
 #[test]
 fn a_bound_claim_takes_its_freed_volume_again() {
     let (mut world, volume, _) = bound_volume();

@@ -95,7 +95,8 @@ fn the_concurrency_policy_decides_about_running_jobs() {
     }
 }
 
-/// After a pause only the last missed time gets a Job, and none if that is too long ago. A suspended CronJob creates none.
+/// If several start times were missed, only the last gets a Job, and none if that is too long ago. A suspended CronJob
+/// creates none.
 #[test]
 fn missed_times_are_made_up_for_once() {
     for (deadline, expected) in [(json!(null), vec![name(30)]), (json!(200), vec![]), (json!(400), vec![name(30)])] {

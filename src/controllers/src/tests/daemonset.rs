@@ -184,7 +184,7 @@ fn on_delete_waits_and_history_is_kept() {
     assert_eq!(revision_numbers(&world), [2, 3]);
 }
 
-/// A Pod that ends is replaced, but not at once again and again.
+/// A Pod that ends is replaced. If its replacements keep ending, they are replaced only after a delay.
 #[test]
 fn an_ended_pod_is_replaced_after_a_pause() {
     let mut world = World::new();

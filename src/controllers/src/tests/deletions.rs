@@ -1,4 +1,5 @@
-//! Tests which versions a deletion relies on, and how much one plan deletes.
+//! Tests which object versions are preconditions of a controller's deletion, and how much one plan (the transaction of
+//! one reconcile) deletes.
 
 use quilt_proto::Key;
 use quilt_values::well_known::LOCAL_VOLUMES;

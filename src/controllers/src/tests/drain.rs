@@ -31,7 +31,7 @@ fn terminating(world: &World) -> usize {
     world.all("", "pods").iter().filter(|(_, pod)| pod["metadata"]["deletionTimestamp"].is_string()).count()
 }
 
-/// Returns a world with four ready Pods, two on each of two nodes.
+/// Returns a cluster with four ready Pods, two on each of two nodes.
 fn four_on_two_nodes() -> (World, [Key; 2]) {
     let mut world = World::new();
     let nodes = [world.node("n1"), world.node("n2")];

@@ -81,7 +81,8 @@ fn addresses_follow_the_ready_nodes() {
     assert_eq!(quilt_values::condition::get(&world.get(&web).expect("present"), CONDITION), None);
 }
 
-/// One silent node is taken off the list. If all are silent, they are more likely cut off than down.
+/// If one node sends no heartbeats, its address is removed from the Service. If all nodes are silent, they are more
+/// likely cut off than down, and their addresses stay.
 #[test]
 fn an_outage_does_not_empty_the_list() {
     let (mut world, _) = world_with_two_nodes();

@@ -19,8 +19,9 @@ fn commit_stale(world: &mut World, plan: &Plan) -> bool {
     true
 }
 
-/// A controller decides and is paused. The next leader's controller does all there is to do, then the first plan is committed.
-/// Returns how many Pods there are and how many are wanted, if there are too many.
+/// A controller makes a plan, and is suspended before committing it. The next leader's controller does all there is to
+/// do, and then the first plan is committed. Returns how many Pods there are and how many are wanted, if there are too
+/// many.
 fn too_many(seed: u64, commit: Commit) -> Option<(usize, i64)> {
     let mut world = World::new();
     world.node("n1");

@@ -38,8 +38,8 @@ fn is(status: &str, reason: &str, taints: &[&str]) -> (String, String, Vec<Strin
 /// No node is ready in these tests, so none gets the taint that evicts.
 const UNREACHABLE: [&str; 1] = ["node.kubernetes.io/unreachable:NoSchedule"];
 
-/// A node that joins a leader older than the timeout is not ready when it registers, and ready with its first
-/// heartbeat. When it was unreachable, one heartbeat makes it ready again.
+/// A node joins when the leader has been leading for longer than the heartbeat timeout. It is not ready when it
+/// registers, and ready with its first heartbeat. When it was unreachable, one heartbeat makes it ready again.
 #[test]
 fn a_node_is_ready_from_its_first_heartbeat() {
     let mut world = World::new();

@@ -1,4 +1,6 @@
-//! Tests which Pods are evicted when many nodes are silent, or the control plane itself was away.
+//! Tests which Pods are evicted when many nodes are *silent* (send no heartbeats), or the control plane itself was
+//! down. In an *outage* all nodes are silent. A node is *emptied* when its Pods are evicted. In a *requested run*, a
+//! client has the controllers run at once, without waiting for grace periods.
 
 use serde_json::json;
 
@@ -7,7 +9,8 @@ use crate::view::Urgency;
 use crate::view::work::Controller;
 use crate::world::World;
 
-/// Returns a world with the agents `n0` and so on, each with a Pod of its name. `grace` is the cluster's grace period.
+/// Returns a cluster with the agents `n0` and so on, each with a Pod of its name. `grace` is the cluster's grace
+/// period.
 fn cluster(nodes: usize, grace: u64) -> (World, Vec<String>) {
     let mut world = World::new();
     world.settings.placement_grace_secs = grace;
@@ -91,7 +94,8 @@ fn a_node_that_does_not_return_is_emptied() {
     assert_eq!(evicted(&world, &names[1..]), 0);
 }
 
-/// An outage takes the taint from a node that was lost before it. An Event says why its Pods stay, once.
+/// An outage removes the evicting taint from a node that had failed before the outage. An Event says why its Pods stay,
+/// once.
 #[test]
 fn an_outage_ends_evictions_that_have_begun() {
     let (mut world, names) = cluster(2, 60);
@@ -114,7 +118,8 @@ fn an_outage_ends_evictions_that_have_begun() {
     assert_eq!(evicted(&world, &names), 0);
 }
 
-/// Nodes are emptied one every 10 s. From 55 % on, none in a small cluster, and one every 100 s in a large one.
+/// Nodes are emptied one every 10 s. Once 55 % of the nodes have failed, none is emptied in a small cluster, and one
+/// every 100 s in a large cluster.
 #[test]
 fn many_lost_nodes_slow_evictions_down() {
     for (nodes, lost, after_5_s, after_105_s) in [(6, 3, 1, 3), (5, 3, 0, 0), (51, 29, 1, 2)] {
@@ -194,7 +199,8 @@ fn renew_lease(world: &mut World) {
     world.restart();
 }
 
-/// The Pod leaves after 40 s and 60 s of service, however often that is interrupted.
+/// The Pod is evicted once leaders have served for the node's timeout of 40 s and the Pod's toleration of 60 s, however
+/// often their service is interrupted.
 #[test]
 fn breaks_in_leadership_restart_no_clock() {
     for resume in [hand_over, renew_lease] {
@@ -258,7 +264,7 @@ fn nothing_is_forced_on_a_kubelet() {
     assert_eq!(world.get(&of_agent), None);
 }
 
-/// The Pods of a silent node count as not ready, which must not let a drain pass their budget.
+/// The Pods of a silent node count as not ready, which must not let a drain bypass their disruption budget.
 #[test]
 fn a_drain_keeps_its_budget_during_an_outage() {
     let (mut world, names) = cluster(1, 30);

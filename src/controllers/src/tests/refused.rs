@@ -1,4 +1,5 @@
-//! Tests of what controllers do after a plan was refused as a whole, and that no plan is too large to be accepted.
+//! Tests of what controllers do after a *plan* (the transaction of one reconcile) was refused as a whole, for example
+//! for lack of room, and that no plan is too large to be accepted.
 
 use quilt_proto::Key;
 use quilt_values::condition;
@@ -25,8 +26,8 @@ pub(super) fn replica_set(world: &mut World, replicas: i64) -> Key {
     key
 }
 
-/// Each owner of Pods reports why it creates none, and then writes nothing. When there is room it continues, within its
-/// allowance of objects per plan.
+/// Each owner of Pods reports why it creates none, and then writes nothing. When there is room it continues, with no
+/// more new objects per plan than the runtime then permits.
 #[test]
 fn owners_report_a_refusal_and_go_on() {
     let owners: [fn(&mut World) -> Key; 5] = [

@@ -9,7 +9,8 @@ use crate::world::World;
 /// Starts the deletion of a volume in some way. The arguments are the keys of the volume and of its claim.
 type Accident = fn(&mut World, &Key, &Key);
 
-/// Simulates a restore: starts a new epoch, so that every existing object belongs to an earlier one.
+/// Simulates a restore: raises the control plane's *epoch*, the number that changes with each restore. Every existing
+/// object then counts as older than the restore.
 fn restore(world: &mut World) {
     world.settings.epoch = world.cluster.revision().get() + 1;
     world.restart();

@@ -1,4 +1,5 @@
-//! Tests that an owner which cannot converge is slowed down or stopped, and reports why.
+//! Tests that an owner, such as a ReplicaSet, which keeps repeating its work without converging is slowed down by
+//! growing pauses or stopped, and reports why.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -172,7 +172,7 @@ fn tallies_change_no_plan() {
                 }
             }
 
-            // Slices count as settled only after a reconcile has found them to be right.
+            // The controller skips a slice only after a reconcile has found it to be right.
             world.plan(works[0].0, &works[0].1);
         }
 

@@ -143,7 +143,7 @@ fn slots_leave_an_unreachable_node_after_the_grace_period() {
 }
 
 /// When a node is drained, its slots get replacements at once, and other Pods are evicted within disruption budgets. A
-/// requested run does not wait for the grace period of an unreachable node either.
+/// run of the controllers that a client has requested does not wait for the grace period of an unreachable node either.
 #[test]
 fn draining_and_requested_runs_do_not_wait() {
     let mut world = World::new();
@@ -246,8 +246,8 @@ fn bind_replacement(world: &mut World, workload: &Key, node: &str) -> Option<Str
     Some(was_on)
 }
 
-/// Requested moves are made in sequence: a move begins when the Pod of the previous move runs. Each move takes a Pod
-/// from the node with the most Pods, and no slot gets another placement id.
+/// The moves of a rebalance are made in sequence: a move begins when the Pod of the previous move runs. Each move takes
+/// a Pod from the node with the most Pods, and no slot gets another placement id.
 #[test]
 fn requested_moves_are_made_one_after_the_other() {
     let mut world = World::new();

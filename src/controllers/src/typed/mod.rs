@@ -7,7 +7,8 @@
 //! - `loaded.rs` has [`Loaded`], a stored object whose kind is part of its type.
 //! - `kinds.rs` lists the views of whole objects, and generates the marker types in [`kind`].
 //! - `views.rs` lists the views of parts of objects, and of fields that several kinds share.
-//! - `tests.rs` checks both lists against the kinds table, and also the paths that are literals in the source.
+//! - `tests.rs` checks both lists against the schemas of the Kubernetes types, and also the paths that are literals in
+//!   the source.
 
 pub(crate) use self::kinds::*;
 pub(crate) use self::loaded::{Document, Kind, Loaded, Revisioned};

@@ -1,4 +1,6 @@
-//! Checks the paths of fields against the kinds table: those of the views, and those that are literals in the source.
+//! Checks the paths of fields against the *kinds table*, which has the schemas of all Kubernetes types. It checks the
+//! paths of the *views* (the typed wrappers through which controllers read JSON objects), and the paths that are
+//! literals in the source.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

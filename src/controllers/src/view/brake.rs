@@ -190,7 +190,7 @@ fn explain(count: Count, pace: Pace) -> Option<String> {
     }
 }
 
-/// Returns how much longer a node has to be silent before that is held against it. After an outage, some nodes are back
+/// Returns how much longer a node has to be silent before it is blamed for that. After an outage, some nodes are back
 /// before the others.
 fn doubt_ms(view: &View<'_>, node: &Object, ready: Ready, now_ms: u64) -> u64 {
     let timeout_ms = view.settings.node_timeout_secs * 1000;
@@ -323,7 +323,8 @@ impl Zone {
         }
 
         let Some(interval_ms) = self.expected.interval_ms() else { return RETRY_MS };
-        // A node does not wait for its own earlier turn: the write of that taint may have failed.
+        // A node does not wait for the interval that its own taint has started: the write of that taint may have
+        // failed.
         let other = self.last.as_ref().filter(|(last, _)| last != node);
         let turn_ms = other.map_or(0, |(_, at_ms)| (at_ms + interval_ms).saturating_sub(now_ms));
         if has_reported {

@@ -4,7 +4,8 @@
 //! - `work.rs` lists the controllers. A controller and a key are one unit of work.
 //! - `entropy.rs` has the seeded random numbers.
 //! - `reviews.rs` keeps the answers of admission webhooks and policies between the runs of one reconcile.
-//! - `pause.rs` describes the pause of an owner that does not converge.
+//! - `pause.rs` describes the back-off of an owner, such as a ReplicaSet, that keeps repeating its work without
+//!   converging.
 //! - `brake.rs` limits how fast Pods are evicted from lost nodes.
 //! - `ip_range.rs` has the IPv4 network from which Services get their addresses.
 
@@ -94,7 +95,7 @@ pub struct View<'a> {
     pub urgency: Urgency,
     pub reviews: &'a AccountReviews,
     pub allowance: Allowance<'a>,
-    /// The pause that the reconciled object is in, because it does not converge.
+    /// The back-off that the reconciled object is in, because it keeps repeating its work without converging.
     pub pause: Option<&'a Pause>,
 }
 
@@ -113,7 +114,8 @@ impl Default for Allowance<'_> {
     }
 }
 
-/// The settings from the cluster's record, and the features that all replicas support at the present feature level.
+/// The settings from the cluster's stored record, and the features that all replicas support. During an upgrade, a
+/// feature stays off until every replica has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Time without a heartbeat after which a node is not ready.
@@ -134,7 +136,8 @@ pub struct Settings {
     pub pod_security_floor: Level,
     /// The time for which the data of a deleted claim is kept.
     pub history_window_secs: u64,
-    /// The epoch of the control plane, which is 0 unless it was restored.
+    /// The epoch of the control plane: a number that changes with each restore from a backup, and is 0 before the
+    /// first.
     pub epoch: u64,
     /// How many finished Pods are kept; `None` until every replica deletes the others.
     pub finished_pods_max: Option<usize>,
@@ -163,7 +166,7 @@ impl Default for Settings {
 pub enum Urgency {
     #[default]
     Normal,
-    /// A run was requested: nothing waits for a grace period.
+    /// A client has requested a run of the controllers: nothing waits for a grace period.
     Now,
 }
 
@@ -172,7 +175,8 @@ pub enum Urgency {
 pub struct ReconcileContext {
     /// Wall time, for timestamps in objects.
     pub now: Timestamp,
-    /// Cluster time, which never jumps. It measures durations, such as the time since a heartbeat.
+    /// Cluster time, the clock that leaders stamp on log entries. It never jumps, so it measures durations, such as the
+    /// time since a heartbeat.
     pub cluster_ms: u64,
     /// The random numbers for names and uids.
     pub entropy: Entropy,

@@ -1,4 +1,5 @@
-//! [`Pause`]: a time in which an owner that does not converge may create nothing. `plan/runaway.rs` begins such pauses.
+//! [`Pause`]: a back-off in which an *owner*, such as a ReplicaSet, may create nothing, because it keeps repeating its
+//! work without converging. `plan/runaway.rs` begins such pauses.
 
 use quilt_proto::Key;
 
@@ -13,7 +14,7 @@ pub(crate) struct SpecVersion(pub(crate) String, i64);
 pub struct Pause {
     pub(crate) message: String,
     pub(crate) until_ms: u64,
-    /// The pause ends when the owner has another spec.
+    /// The version of the owner's spec that the pause applies to. The pause ends when the spec changes.
     pub(crate) spec: SpecVersion,
 }
 

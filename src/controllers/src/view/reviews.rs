@@ -1,6 +1,9 @@
 //! [`AccountReviews`]: the questions of one reconcile to admission webhooks and policies, and their answers. Each
 //! question is asked under the service account that the matching controller has in Kubernetes. One controller here may
 //! do the work of several of those.
+//!
+//! A *reviewer* answers the questions for one account. A *plan* is the transaction that the reconcile decides on. In
+//! each *round*, the reconcile makes a plan, and the answers that the plan lacks are fetched.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

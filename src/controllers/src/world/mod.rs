@@ -181,7 +181,8 @@ impl World {
         found.map(|(key, record)| (key.clone(), serde_json::from_slice(&record.value).expect("json"))).collect()
     }
 
-    /// Reconciles without applying the plan. In this way every test also shows that a webhook that allows all has no effect.
+    /// Reconciles without applying the plan. It also checks that a webhook which allows everything would not change the
+    /// plan, so every test shows that too.
     pub(crate) fn plan(&self, controller: Controller, key: &Key) -> Plan {
         let work = (controller, key.clone());
         let entropy = Entropy::new(u128::from(self.revision) << 64 | u128::from(self.now.0));
@@ -256,7 +257,7 @@ impl World {
         world
     }
 
-    /// Continues with a copy of the heartbeats of the last leader, and with an index that is loaded after that.
+    /// Takes over from `leader` as a new leader: copies its heartbeats, and loads the cache of objects after that.
     pub(crate) fn succeed(&mut self, leader: &Self) {
         let copy = leader.heartbeats.make_copy(CopyRequest::default(), leader.cluster_ms).expect("leads");
         self.heartbeats.lost();

@@ -19,7 +19,8 @@ use crate::view::entropy::Entropy;
 use crate::view::reviews::{AccountReviews, Reviewers};
 use crate::view::work::Work;
 
-/// Answers the question of an account. It may return another object in the phase [`Phase::Mutate`].
+/// A webhook in tests. It gets the service account of the controller and the admission request, and may return a
+/// changed object in the phase [`Phase::Mutate`].
 pub(crate) type Webhook = Arc<dyn Fn(&str, &Question) -> Result<Option<Value>, Status> + Send + Sync>;
 
 struct WebhookOfAccount {
@@ -81,7 +82,7 @@ impl World {
         self.webhook = None;
     }
 
-    /// Reconciles until the plan has all its answers, as the runtime does.
+    /// Reconciles until the plan has all the webhook's answers that it needs, as the runtime does.
     pub(crate) fn plan_under(&self, webhook: Option<Webhook>, work: &Work, entropy: &Entropy) -> Plan {
         let mut reviews = make_reviews(work, webhook);
         loop {

@@ -1,5 +1,5 @@
-//! [`Orphans`]: the Pods whose Node does not exist, and since when. A replica that has not seen the Node's deletion
-//! only waits longer before it removes them.
+//! [`Orphans`]: the Pods whose Node does not exist, and since when. If a replica has not seen the deletion of the Node,
+//! the only effect is that it waits longer before it removes these Pods.
 
 use std::collections::HashMap;
 
@@ -13,9 +13,10 @@ pub(super) struct Orphans(HashMap<Key, NodeAbsence>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeAbsence {
-    /// The Node belonged to an agent, which has lost its token with the Node, and stops its Pods.
+    /// The Node belonged to a Quilt agent. Its deletion has revoked the agent's token, so the agent stops its Pods.
     Final,
-    /// The node may still register. The leader has missed it since this cluster time.
+    /// The node may still register. The leader has found it missing since this time, in cluster time (the clock that
+    /// leaders stamp on log entries).
     Since(u64),
 }
 

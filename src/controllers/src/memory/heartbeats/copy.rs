@@ -1,9 +1,10 @@
 //! Keeps a follower's copy of the leader's table of heartbeats: the follower asks for the records that have changed
 //! since it last asked.
 //!
-//! A copy includes the leader's uptime only up to when it was made. So an old copy holds no time against a node in
-//! which that node's heartbeats went to another leader. Replicas of two releases exchange these types as JSON, so
-//! fields may only be added.
+//! Only the leader's *uptime*, the time in which it could receive heartbeats, counts towards the timeout of a node. A
+//! copy includes the uptime only up to when the copy was made. So with an old copy, the time in which a node's
+//! heartbeats went to another leader does not count towards that node's timeout. Replicas of two releases exchange
+//! these types as JSON, so fields may only be added.
 
 use std::collections::BTreeMap;
 

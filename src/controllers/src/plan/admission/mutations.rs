@@ -25,7 +25,7 @@ const IDENTIFIERS: [(&str, &str); 4] = [
     ("endpointslices", MANAGED_BY),
 ];
 
-/// A change after which the owner of a new object would not count it.
+/// A change by a mutation after which the owner of a new object would not recognize the object as its own.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EstrangingChange {
     #[error("the owner")]

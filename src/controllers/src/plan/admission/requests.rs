@@ -1,4 +1,5 @@
-//! [`Requests`]: admits one write of a plan as the requests that a controller of Kubernetes would send for it.
+//! [`Requests`]: runs admission for one write of a *plan* (the transaction that a reconcile has decided on), in the
+//! form of the requests that a controller of Kubernetes would send for that write.
 //!
 //! A plan stores a whole object at once. Webhooks and policies expect up to three requests for that: an update, an update of
 //! the status, and a deletion.
@@ -123,7 +124,8 @@ impl Requests<'_> {
             return old.map_or(Ok(true), |old| admit(self, kind, &old));
         }
 
-        // Kubernetes deletes the objects of a deleted definition in its storage. Their webhook is often gone by then.
+        // Kubernetes deletes the objects of a deleted CustomResourceDefinition directly in its storage, without
+        // admission. Their webhook is often gone by then.
         let definition = self.view.cluster.definition(parts.group, parts.resource);
         if definition.is_none_or(|definition| self.view.reviews.empties_definition(&definition.key)) {
             return Ok(true);
@@ -276,7 +278,7 @@ impl Requests<'_> {
 
     /// Asks the webhooks and policies about the deletion of an object. Returns whether it counts as allowed.
     fn send_deletion(&mut self, kind: &Kind, old: &StoredObject) -> Result<bool, LoadError> {
-        // Kubernetes deletes Endpoints in its storage, together with their Service.
+        // Kubernetes deletes Endpoints together with their Service, directly in its storage and without admission.
         if self.view.reviews.deletes_with_service(&old.key) {
             return Ok(true);
         }
@@ -370,7 +372,8 @@ impl Requests<'_> {
         }
     }
 
-    /// Refuses the write if its owner is paused for not converging. Returns whether it does.
+    /// Refuses the write while the reconciled object, such as a ReplicaSet, is backed off because its plans keep
+    /// repeating the same work. Returns whether the write is refused.
     fn refuse_if_paused(&mut self) -> bool {
         let Some(pause) = self.view.pause else { return false };
         self.decisions.refusals.push(Refusal::new(pause.message.clone()));

@@ -1,5 +1,6 @@
-//! Counts the Pods that a disruption budget expects: the sum of the scales of their controllers. A scale that is
-//! unknown is never guessed, since a guess from the Pods that are left would shrink with each eviction.
+//! Counts the Pods that a disruption budget expects: the sum of the *scales* (desired replica counts) of their
+//! controllers. A scale that is unknown is never guessed, since a guess from the Pods that are left would shrink with
+//! each eviction.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -44,8 +44,9 @@ impl Rollout<'_> {
         self.list_old_sets().map(|old| self.sets[old].revision()).fold(0, i64::max)
     }
 
-    /// Copies the Deployment's annotations, such as the cause of a change, to the set of the current template. That waits for
-    /// all other writes of the set, so a webhook that overwrites an annotation cannot keep the set from being scaled.
+    /// Copies the Deployment's annotations, such as the cause of a change, to the set of the current template. This
+    /// happens only when the set needs no other write, so a webhook that overwrites an annotation cannot keep the set
+    /// from being scaled.
     pub(super) fn pass_annotations_on(&mut self) -> Result<(), Stop> {
         let Some(new) = self.new else { return Ok(()) };
         let mut changed = self.sets[new].loaded.value.clone();
@@ -162,8 +163,8 @@ impl Rollout<'_> {
         })
     }
 
-    /// Deletes the oldest sets beyond `revisionHistoryLimit`, as far as they are empty. Unlike in Kubernetes, a refusal
-    /// does not hold back the status: the rollout is complete.
+    /// Deletes the oldest sets beyond `revisionHistoryLimit`, as far as they are empty. Unlike in Kubernetes, the
+    /// status is written even if admission refuses a deletion: the rollout is complete.
     pub(super) fn prune_old_sets(&mut self) -> Result<(), Stop> {
         let keep = self.before.fields().revision_history_limit().unwrap_or(10);
         let is_alive = |set: &Set| typed::Metadata(&set.loaded.value).deletion_timestamp().is_none();
@@ -186,8 +187,8 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Returns the revision in [`ROLLBACK_TO`]. A request that an earlier release has seen and ignored does not count, since
-    /// an upgrade replaces no Pod.
+    /// Returns the revision in [`ROLLBACK_TO`]. An annotation that an earlier release of quiltd has seen and ignored
+    /// does not count, since upgrading quiltd must not replace any Pod.
     pub(super) fn find_requested_rollback(&self) -> Option<i64> {
         let is_new = typed::Metadata(&self.before).generation() > self.before.fields().status_observed_generation();
         if !is_new {
@@ -196,7 +197,8 @@ impl Rollout<'_> {
         annotation(&self.before, ROLLBACK_TO).parse().ok()
     }
 
-    /// Removes a request that an earlier release has ignored. The next change of the spec would make it seem new.
+    /// Removes a rollback annotation that an earlier release has ignored. The next change of the spec would make it
+    /// seem new.
     pub(super) fn drop_ignored_rollback(&mut self) {
         if annotation(&self.before, ROLLBACK_TO).parse::<i64>().is_ok() {
             field::remove(&mut self.deployment.value, &["metadata", "annotations", ROLLBACK_TO]);

@@ -41,7 +41,8 @@ impl Rollout<'_> {
     pub(super) fn scale(&mut self) -> Result<(), Stop> {
         let sizes = self.choose_sizes();
 
-        // No set grows while surplus Pods take up its room. Their deletion causes another reconcile.
+        // No set grows while surplus Pods still count against the Deployment's maximum. Their deletion causes another
+        // reconcile.
         let growth = sizes.iter().map(|(index, size)| {
             let set = &self.sets[*index];
             set.active.max(*size) - set.possible()
@@ -71,7 +72,8 @@ impl Rollout<'_> {
             set.replicas() == wanted && set.scaled_for() == Some(wanted) && set.count("availableReplicas") == wanted
         };
         if let Some(new) = self.new_set().filter(|set| is_saturated(set)) {
-            // Release 0.4.0, whose Pods have no generation, kept the old Pods of a paused rollout. An upgrade deletes none.
+            // Release 0.4.0, whose Pods have no generation, kept the old Pods of a paused rollout. Upgrading quiltd
+            // must not delete them.
             let mut pods = self.view.cluster.pods_of(new.loaded.uid()).filter_map(|pod| pod.pod());
             if !self.was_scaled() && pods.any(|facts| facts.generation == 0) {
                 return Vec::new();

@@ -22,8 +22,8 @@ pub(super) struct Set {
     has_wanted_template: bool,
     /// Whether the plan updates or deletes the set.
     pub(super) is_written: bool,
-    /// The number of Pods that are neither being deleted nor finished. They are not counted if the set cannot delete
-    /// them, since a rollout would wait for ever.
+    /// The number of Pods that are neither being deleted nor finished. It is 0 if the set cannot delete its Pods, since
+    /// a rollout would otherwise wait for ever for their deletion.
     pub(super) active: i64,
 }
 

@@ -56,8 +56,8 @@ impl Rollout<'_> {
         }
     }
 
-    /// Reports a pause or its end, so that its time does not count towards the deadline. A pause does not hide that the
-    /// deadline has passed.
+    /// Reports that the Deployment is paused or resumed, so that the time of the pause does not count towards the
+    /// progress deadline. A pause does not hide that the deadline has passed.
     pub(super) fn report_pause(&mut self) {
         let is_paused = self.deployment.fields().paused();
         let reason = self.progress().reason();

@@ -1,6 +1,6 @@
 //! [`Addresses`]: the Endpoints of a Service, which preceded EndpointSlices. They are one object however many Pods
-//! there are, so large ones are not written for every change: a pause follows each write. Slices never wait for that
-//! pause.
+//! there are, so large Endpoints are not written for every change: a pause follows each write. Slices never wait for
+//! that pause. A *member* is a Pod that the Service selects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,7 +44,7 @@ pub(super) struct Addresses {
     compared: Compared,
     /// The revision and the uid that the Endpoints had last.
     seen: Option<(u64, String)>,
-    /// The cluster time at which the pause ends.
+    /// When the pause ends, in cluster time (the clock that leaders stamp on log entries).
     paused_until_ms: u64,
 }
 
@@ -175,7 +175,8 @@ impl Addresses {
         Ok(())
     }
 
-    /// Begins a pause if the stored Endpoints have changed; a plan alone may still be rejected. Returns their uid.
+    /// Begins a pause if the stored Endpoints have changed. Planning a write is not enough for that, since the plan may
+    /// still be rejected. Returns the uid of the Endpoints.
     fn observe(&mut self, key: &Key, record: &Record, cluster_ms: u64) -> Result<String, LoadError> {
         let revision = record.mod_revision;
         let is_planned =

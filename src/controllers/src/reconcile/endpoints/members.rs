@@ -35,8 +35,8 @@ pub(super) struct Member {
     /// The Pod's Node does not exist, and the Service does not publish all addresses.
     pub(super) lacks_node: bool,
     hostname: Option<Box<str>>,
-    /// The zone of the Pod's node, empty if that has none. `None` without a node, or while the feature level has no
-    /// zones in slices.
+    /// The zone of the Pod's node, empty if that has none. `None` without a node, or until all replicas support zones
+    /// in slices.
     pub(super) zone: Option<Box<str>>,
     pub(super) ready: bool,
     serving: bool,

@@ -1,5 +1,6 @@
 //! [`ZoneShares`]: the hints of a Service with the topology mode `Auto`. Each zone gets a share of the ready endpoints
-//! that follows its share of the nodes' CPU, if necessary from other zones.
+//! that follows its share of the nodes' CPU, if necessary from other zones. A *member* is a Pod that the Service
+//! selects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -136,8 +137,8 @@ impl ZoneShares {
         endpoint
     }
 
-    /// Reports why there are no hints, or that hints begin. The Service has the `open` slices, and `settled` further
-    /// ones.
+    /// Reports why there are no hints, or that hints begin. `open` has the Service's slices that this reconcile has
+    /// loaded, and `settled` is the number of its other slices, which are known to be right.
     pub(super) fn report(
         &self,
         plan: &mut Plan,

@@ -74,7 +74,8 @@ impl Finish {
         Self { outcome: Outcome::Complete, reason: COMPLETIONS_REACHED.to_owned(), message }
     }
 
-    /// Whether the cause is a single Pod, which is not read again once it is counted.
+    /// Whether the Job finishes because of a single Pod. That Pod is not read again once the Job's status has counted
+    /// it.
     pub(super) fn is_caused_by_pod(&self) -> bool {
         self.reason == POD_FAILURE_POLICY
     }

@@ -24,7 +24,7 @@ use crate::view::{LoadError, View};
 
 /// Most uids that the status lists.
 const LISTED_MAX: usize = 500;
-/// A finalizer that has stayed is removed again after this time at the latest.
+/// If the removal of a finalizer has failed, it is tried again after this time at the latest.
 const RETRY_SECS: u64 = 30;
 
 pub(super) struct Ledger {
@@ -59,7 +59,8 @@ impl Ledger {
         Self { counts, succeeded, failed, counted: HashSet::new() }
     }
 
-    /// Returns the end that the status has recorded for a Pod. That holds whatever the Pod reports later.
+    /// Returns how a Pod has ended, if the Job's status has recorded that. The record applies whatever the Pod reports
+    /// later.
     pub(super) fn find_recorded_end(&self, spec: &Spec, pod: &Object) -> Option<End> {
         if pod.is_active_pod() {
             return None;

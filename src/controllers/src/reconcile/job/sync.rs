@@ -226,7 +226,7 @@ impl<'a> JobSync<'a> {
     }
 
     /// Deletes the Pods that still run. They keep their finalizers, and the next plan counts them. Returns whether the
-    /// outcome is announced: as in Kubernetes, it is not while a deletion is refused.
+    /// Job may get the condition that announces its outcome: as in Kubernetes, it may not while a deletion is refused.
     fn stop_pods(&mut self, finish: &Finish, now: Timestamp) -> Result<bool, LoadError> {
         let mut is_refused = false;
         for pod in std::mem::take(&mut self.active) {
@@ -346,7 +346,8 @@ impl<'a> JobSync<'a> {
             self.created += 1;
 
             if let Some(replaced) = replaced {
-                // If the plan is full, the next one counts it: its replacement has its number of failures already.
+                // If the plan is full, the next plan counts the replaced Pod. Its replacement has inherited its number
+                // of failures already.
                 self.count_pod(replaced, context.now)?;
             }
         }

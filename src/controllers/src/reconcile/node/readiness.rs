@@ -1,7 +1,8 @@
 //! Marks the Pods on a node without heartbeats as not ready, by their condition `Ready`.
 //!
-//! A kubelet that returns corrects the status of its Pods. The Quilt API does not ask an agent to repeat its reports, so
-//! there the mark has a reason, by which the controller finds it again and takes it back.
+//! A kubelet that returns corrects the status of its Pods. The Quilt API does not ask an agent to repeat its reports.
+//! So for the Pods of an agent, the condition gets a special `reason`, by which the controller later recognizes its own
+//! mark and removes it.
 
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;

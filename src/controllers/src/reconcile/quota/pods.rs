@@ -65,13 +65,14 @@ pub(super) fn count(
             tally.changed.insert(key.clone());
         }
         if scopes::select(spec, PODS, &pod) {
-            // Each quota has a tally, so it keeps only what it limits.
+            // Each quota has its own copy of this data, so it keeps only the resources that it limits.
             let limited = usage::of(PODS, &pod, now).filtered(|name, _| field::get(spec, &["hard", name]).is_some());
             tally.insert(key, limited);
         }
     }
 
-    // The tally also saves reading the Pods that are out of scope, so those count when deciding whether to keep it.
+    // The data is kept between reconciles only if there are enough Pods. Keeping it also saves reading the Pods that
+    // are out of the quota's scope, so those Pods count too.
     let some = view.cluster.resource("", "pods", key.parts().namespace).take(PODS_MIN).count();
     let sum = tally.sum();
     let pods = tally.pods.len().max(some);

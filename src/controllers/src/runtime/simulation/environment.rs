@@ -149,7 +149,7 @@ impl Environment {
         state.put(&job, json!({"metadata": {"uid": uid, "generation": 1}, "spec": spec}));
     }
 
-    /// Adds a node that takes no Pod, and evicts every Pod that names it.
+    /// Adds a node with a taint that keeps the scheduler from using it, and evicts every Pod that names the node.
     pub(super) fn register_tainted(&mut self, state: &mut World, node: &str) {
         self.register(state, node.to_owned());
         let spec = json!({"unschedulable": true, "taints": [{"key": "dedicated", "effect": "NoExecute"}]});

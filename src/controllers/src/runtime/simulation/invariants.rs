@@ -190,8 +190,8 @@ fn count_wanted_pods(state: &World, name: &str) -> usize {
     wanted
 }
 
-/// Checks that one process runs for each ordinal. It counts the containers that really run, also on silent nodes, whose
-/// Pods may be gone.
+/// Checks that at most one process runs for each ordinal of the StatefulSet. It counts the containers that really run,
+/// also on nodes without heartbeats, whose Pod objects may be gone.
 fn one_pod_per_ordinal(environment: &Environment) -> Result<(), Violation> {
     let mut nodes = BTreeMap::new();
     for process in environment.processes.values().filter(|process| process.pod.parts().name.starts_with("db-")) {

@@ -1,4 +1,5 @@
-//! [`Leader`]: the controllers of one leadership, with the product's queue and a cache that lags.
+//! [`Leader`]: the simulated controllers of one leader, from its election until it is replaced. They use the real work
+//! queue, and a cache that lags.
 
 use std::ops::Range;
 use std::time::Duration;

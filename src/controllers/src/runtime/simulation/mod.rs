@@ -1,4 +1,5 @@
-//! A simulation of all controllers in one cluster, in virtual time, from one seed.
+//! A simulation of all controllers in one cluster, in virtual time. A *world* is one simulated cluster with its
+//! history, determined by a seed.
 //!
 //! The leader's watch lags, its transactions are committed late and in any order, it is paused, and it is replaced at any
 //! moment. What a former leader has proposed is still committed if its compares hold, although the product would refuse
@@ -28,10 +29,12 @@ use crate::world::World;
 /// The number of seeds in every test run, and in a long run.
 const SEEDS: u64 = 6;
 const MANY_SEEDS: u64 = 100;
-/// The number of phases of one world under faults, and of steps in each. In each phase the leader has another pace.
+/// The number of phases of one world under faults, and of steps in each. In each phase the leader works at another
+/// speed.
 const PHASES: u32 = 60;
 const STEPS: u32 = 50;
-/// Rounds of ten seconds in which a healed world has to come to rest.
+/// The number of ten-second periods within which the controllers must have finished their work, once all faults have
+/// ended.
 const HEALING_ROUNDS: u32 = 200;
 
 struct Random(Entropy);
@@ -188,7 +191,7 @@ impl<'a> Simulation<'a> {
 
     fn replace_leader(&mut self) {
         let former = std::mem::replace(&mut self.leader, Leader::new(&self.state, self.log.len()));
-        // Now and then the new leader has just started, and has no copy.
+        // Now and then the new leader has just started, and has no copy of the former leader's table of heartbeats.
         if self.counts.leaders % 4 != 3 {
             self.leader.cache.succeed(&former.cache);
         }

@@ -23,7 +23,8 @@ fn a_lost_grace_period_is_caught() {
     assert_eq!(violation.map(|violation| violation.rule), Some(GRACE_RULE));
 }
 
-/// The brake notices no outage, because it counts no node and always hears one.
+/// The planted bug: the *brake*, which stops evictions when many nodes are silent, notices no outage. It counts none of
+/// the real nodes, and always gets heartbeats from a fake one.
 #[test]
 fn a_missing_brake_is_caught() {
     const NAME: &str = "evictions without a brake";
@@ -37,7 +38,7 @@ fn a_missing_brake_is_caught() {
         simulation.run().err().filter(|violation| violation.rule == outage::RULE).map(|found| (seed, found.detail))
     };
 
-    // In some worlds another rule is broken first.
+    // With some seeds, another invariant is violated first.
     let (seed, detail) = (0..4 * SEEDS).find_map(run).unwrap_or_else(|| panic!("{NAME} survived"));
     println!("caught    {:<14} {NAME:<50} by seed {seed}: {detail}", "product");
 }

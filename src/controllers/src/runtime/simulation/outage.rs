@@ -61,7 +61,8 @@ impl Outages {
             let pod = state.cluster.get(&World::key("", "pods", "default", &event.regarding.name));
             let node = &pod.and_then(|pod| pod.pod()).expect("a Pod").node;
             let seconds = self.own_fault.get(node.as_str()).copied().unwrap_or_default();
-            // An outage that follows shows only after half a timeout, and counts against the node until then.
+            // The control plane notices an outage only after half a timeout. If one follows a node's own fault, that
+            // much of it counts as the node's own silence.
             if seconds < Settings::default().node_timeout_secs / 2 {
                 let detail = format!("{} leaves {node}, which has failed for {seconds} s", event.regarding.name);
                 return Err(Violation { rule: RULE, detail });

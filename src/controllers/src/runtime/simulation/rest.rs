@@ -1,4 +1,5 @@
-//! Checks the end of a simulated world: an owner that cannot converge is paused, and nothing else is written any more.
+//! Checks the end of a simulation, after all faults have ended. A ReplicaSet that cannot converge, because its Pods are
+//! evicted at once, must be slowed down by growing pauses, and nothing else may be written any more.
 
 use quilt_values::condition;
 use serde_json::json;

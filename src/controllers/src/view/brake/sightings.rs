@@ -57,7 +57,7 @@ impl Sightings {
 
         let before = std::mem::take(&mut seen.taints);
         for taint in node.node().iter().flat_map(|facts| &facts.taints).filter(|taint| taint.effect == "NoExecute") {
-            // Other tolerations may match a new value, so their time begins with it.
+            // A new value of a taint may match other tolerations, so the toleration period starts again with it.
             let known = before.get(&taint.key).filter(|known| known.value == taint.value);
             let since = known.and_then(|known| known.since).unwrap_or(context.now);
             seen.taints.insert(taint.key.clone(), Taint { since: Some(since), ..taint.clone() });
