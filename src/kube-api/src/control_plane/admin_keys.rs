@@ -2,6 +2,7 @@
 //! stored.
 //!
 //! A key that a short-lived key creates inherits that key's *bound*: it expires and is revoked with its creator.
+//! *Cluster time* is a replicated clock on which all replicas agree.
 
 use quilt_api_types::admin_keys::{AdminKey, AdminKeys, AdminRole, CreatedAdminKey, LoginToken, NewAdminKey};
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Revision};
@@ -26,7 +27,7 @@ const FIRST_NAME: &str = "first";
 
 #[derive(Serialize, Deserialize)]
 struct LoginRecord {
-    /// The token itself. The new key gets its role and its bound.
+    /// The record of the login token. The new key gets the token's role and bound.
     #[serde(flatten)]
     token: KeyRecord,
     key_ttl_secs: Option<u64>,
@@ -94,7 +95,8 @@ impl Roster {
                 return Ok(WritePlan::commit(compares, vec![Op::delete(&key)], ()));
             }
 
-            // A permanent key may only be revoked while another one remains, and its record is kept.
+            // A permanent key may only be revoked while another permanent key remains. The record of the revoked key is
+            // not deleted, but marked as revoked.
             let remaining = all.into_iter().find(|other| other.record.kind == KeyKind::Admin);
             compares.push(remaining.ok_or(RosterError::LastAdminKey)?.unchanged);
             let revoked = KeyRecord { kind: KeyKind::Revoked, ..record };

@@ -1,5 +1,6 @@
-//! Stores the CAs that sign the certificates of replicas, so that every replica can admit a new one. Their private keys
-//! are encrypted with the root key, as the data of a Secret is. The fingerprint of the root key is stored beside them.
+//! Stores the CAs that sign the certificates of replicas, so that every replica can issue certificates to a new
+//! replica. The private keys of the CAs are encrypted with the *root key*, which also encrypts the data of Secrets. The
+//! fingerprint of the root key is stored beside them.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -46,7 +47,8 @@ pub struct Authorities {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyMatch {
     Same,
-    /// The state has another key. Has that key's fingerprint, unless an earlier release wrote the state.
+    /// The state is encrypted with another key. Holds that key's fingerprint, unless an earlier release wrote the
+    /// state.
     Other(Option<String>),
     /// The state has neither a fingerprint nor the CAs.
     Unknown,

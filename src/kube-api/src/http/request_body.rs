@@ -1,5 +1,8 @@
 //! Receives request bodies within a time limit, a size limit, and their tenant's share of the memory pool for bodies.
 //! Also discards the part of a body that a handler does not read, so that the connection stays usable.
+//!
+//! The *pool* limits the memory of all bodies on this replica. Each tenant has a *share* of it for itself, and beyond
+//! that draws on a *common part* that all tenants use.
 
 use std::sync::Arc;
 use std::task::Poll;

@@ -252,8 +252,8 @@ async fn dispatch(
     Ok(response)
 }
 
-/// Receives the body, waits for the request's turn, and runs its verb. If the definition of a custom kind changes
-/// meanwhile, starts again with the new kind.
+/// Receives the body, waits until the replica's concurrency limit lets the request start, and runs its verb. If the
+/// definition of a custom kind changes meanwhile, starts again with the new kind.
 async fn receive_and_run(
     mut request: KubeRequest,
     path: &ResourcePath,

@@ -1,4 +1,7 @@
 //! [`KubeRequest`]: a request about objects of one kind. [`KubeRequest::write`] is how every verb commits its changes.
+//!
+//! Concurrent writes that charge the same ResourceQuota make each other fail. So requests that create objects in a
+//! namespace with quotas run one at a time: a request has its *turn* while it holds the namespace's lock.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, Ordering};

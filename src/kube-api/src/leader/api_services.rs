@@ -113,7 +113,8 @@ impl ClusterState {
             let plan = |view: &View| extension_authentication::plan(&writer.store, view, cluster);
             let has_written = commit(writer, view, plan).await?;
             if has_written {
-                // The first step may only have created the client authority, and then the ConfigMap follows.
+                // The first commit may only have created the CA for client certificates. The second then writes the
+                // ConfigMap.
                 commit(writer, &writer.store.replica.own_view(), plan).await?;
             }
             self.config_map = Some(view.revision());
@@ -121,7 +122,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Starts or ends the task of the cluster, and deletes the records of APIServices that are gone.
+    /// Starts or ends the task of the cluster, and deletes the stored probe results of APIServices that are gone.
     async fn check_services(&mut self, writer: &Arc<Writer>, view: &View, cluster: &str) -> Result<(), Problem> {
         if !has_changed(view, &[API_SERVICES.prefix(cluster)], self.services) {
             return Ok(());

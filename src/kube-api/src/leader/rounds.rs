@@ -1,8 +1,8 @@
 //! [`Rounds`]: runs a check of the leader on all clusters again and again, so that no tenant waits for another. A
 //! *round* visits each tenant once.
 //!
-//! A tenant decides how long its check takes, by its objects and its webhooks. So a check that takes long continues in
-//! a task of its own, and rounds skip its tenant until it has ended.
+//! How long a tenant's check takes depends on the tenant's objects and webhooks. So a check that takes long continues
+//! in a task of its own, and rounds skip that tenant until the check has ended.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -172,7 +172,7 @@ impl ConsoleRequest<'_> {
             return Ok((found, view));
         }
 
-        // The view may have been stale, so a refusal is repeated on a linearizable one.
+        // The view may have been stale, so a refused credential is checked again on a linearizable view.
         let view = replica.read(Consistency::Linearizable, options.deadline).await?;
         Ok((
             presented.authenticate(&view, |_| true)?.ok_or_else(|| unavailable_while_starting(&view, unknown_key()))?,

@@ -44,7 +44,8 @@ use self::subnets::Subnets;
 use self::uids::ByUid;
 use crate::gate::Parsers;
 
-/// How long a request waits for a feature: the feature level rises about a second after the first start.
+/// How long a request waits for a feature to become active. The replicated *feature level* says which features all
+/// replicas support and may use. It rises about a second after the first start of a control plane.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The API group in the keys of the tenant range.

@@ -284,8 +284,8 @@ async fn only_allowed_urls_are_called() {
     assert_eq!(world.seen().await, Vec::<Value>::new());
 }
 
-/// Each plan of an approval would make another certificate, so the webhook must be called only once, before the
-/// signing.
+/// The write of a CertificateSigningRequest's approval may be planned several times, and each plan would sign another
+/// certificate. So the webhook must be called only once, before the signing.
 #[tokio::test]
 async fn an_approval_is_reviewed_before_it_is_signed() {
     let world = Fixture::start().await;

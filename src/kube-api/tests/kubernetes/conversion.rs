@@ -316,7 +316,7 @@ async fn wrong_answers_are_clear_errors() {
 /// A slow webhook delays requests that need it, up to their timeout, and no others.
 #[tokio::test]
 async fn slow_webhooks_delay_only_their_own_requests() {
-    // More requests than calls are allowed at once.
+    // This is more than the number of webhook calls that may run at once.
     const SLOW_REQUESTS: usize = 12;
 
     let hook = Hook::start().await;
@@ -431,7 +431,8 @@ async fn updates_migrate_to_the_storage_version() {
     assert_eq!(again["metadata"]["resourceVersion"], migrated["metadata"]["resourceVersion"]);
 }
 
-/// A clone calls no webhook: a new cluster has no node on which the server of the webhook could run.
+/// Cloning objects into a new cluster calls no webhook: that cluster has no node on which the server of the webhook
+/// could run.
 #[tokio::test]
 async fn a_clone_keeps_the_stored_version() {
     let hook = Hook::start().await;

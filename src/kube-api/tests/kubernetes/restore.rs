@@ -153,8 +153,8 @@ impl Plane {
     }
 }
 
-/// A plan that was made when the deletion began stays valid however far the deletion gets. Watchers see ordinary
-/// events, and no others.
+/// A restore that was planned when the deletion of a namespace began stays valid however far that deletion gets.
+/// Watchers see ordinary events, and no others.
 #[tokio::test]
 async fn a_deleted_namespace_comes_back_in_one_transaction() {
     for is_complete in [false, true] {
@@ -248,7 +248,8 @@ async fn an_export_becomes_a_clone_or_a_copy() {
     assert_ne!(after["deployments/copy/web"]["metadata"]["uid"], after["deployments/shop/web"]["metadata"]["uid"]);
 }
 
-/// `serde_json` would read an object with this key back as another object, or not at all.
+/// `serde_json` reserves one key for its own use. It would read an object with that key back as another object, or not
+/// at all.
 #[tokio::test]
 async fn no_write_stores_the_key_that_serde_json_reserves() {
     let plane = Plane::defined().await;

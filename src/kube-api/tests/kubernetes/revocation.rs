@@ -26,7 +26,7 @@ async fn watch(plane: &Plane, key: &str, path: &str) -> Watch {
     Watch::new(response)
 }
 
-/// Opens a watch with a new key that expires soon. Returns the watch, and the key's expiry in cluster time.
+/// Opens a watch with a new key that expires soon. Returns the watch, and the key's expiry by the replicated clock.
 ///
 /// On a slow machine the key can expire before the watch is open. The key is then stored again with a longer lifetime.
 async fn watch_with_expiring_key(plane: &Plane, path: &str) -> (Watch, u64) {

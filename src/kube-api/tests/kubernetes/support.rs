@@ -103,7 +103,7 @@ impl Plane {
         Self::start_on(Replica::memory(ReplicaId(1)).await, options).await
     }
 
-    /// Starts a control plane that stays at feature level 1.
+    /// Starts a control plane that stays at feature level 1, and so activates no feature that a later level adds.
     pub(crate) async fn start_at_level_1() -> Self {
         let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
         let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
@@ -126,7 +126,8 @@ impl Plane {
             record("clusters", "c1", &value(cluster("c1", "t1"))),
         ];
 
-        // A transaction writes one cluster or the tenant range.
+        // A transaction writes either the keys of one cluster, or the keys that belong to no cluster, such as the
+        // tenants.
         for ops in [directory, default_roles("default").collect(), default_roles("c1").collect()] {
             let decision = replica.propose(Txn::new(Vec::new(), ops), Duration::from_secs(10)).await.expect("stored");
             assert!(matches!(decision, Decision::Applied { .. }));

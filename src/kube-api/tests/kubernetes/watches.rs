@@ -180,7 +180,8 @@ async fn next_chunk(stream: &mut BodyDataStream) -> Bytes {
     stream.next().await.expect("an event").expect("no error")
 }
 
-/// Watchers get the very same bytes if form and type of the event are the same, whatever their selectors are.
+/// Watchers get the very same bytes if the event has the same type and the same form (object, Table or metadata only),
+/// whatever their selectors are.
 #[tokio::test]
 async fn an_event_is_encoded_once_for_each_form_and_type() {
     const JSON: &str = "application/json";
@@ -268,7 +269,8 @@ async fn watches_of_future_revisions_are_refused() {
     ahead.refusal(504, "Timeout");
 }
 
-/// Together the watches select twice as much as their tenant may keep.
+/// The unread events of all watches together take twice the memory that their tenant may use to buffer events. The
+/// buffers stay within that limit, and every event still arrives.
 #[tokio::test]
 async fn watches_that_are_not_read_keep_little_and_lose_nothing() {
     let plane = Plane::start().await;

@@ -2,8 +2,8 @@
 //! credential creates carries a copy of its bound, and so expires and is revoked with it. Decision 44 in
 //! `docs/decisions/` gives the reasons.
 //!
-//! An expiry is kept by two clocks: the replicated *cluster time*, and the wall time that users see. *Guards* are the
-//! preconditions under which a write with the credential commits.
+//! An expiry is stored for two clocks: *cluster time*, a replicated clock on which all replicas agree, and the wall
+//! time that users see. *Guards* are the preconditions under which a write with the credential commits.
 
 use std::sync::Arc;
 
@@ -48,7 +48,8 @@ pub struct Bound {
     /// The expiry in Unix seconds.
     pub expires_at: u64,
     pub expires_at_cluster_ms: u64,
-    /// The epoch of the tenant token from which the credential is derived. A later epoch of the tenant revokes it.
+    /// The tenant's token epoch when the tenant token was issued from which the credential is derived. The epoch is a
+    /// counter in the tenant's record, and raising it revokes the credential.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_epoch: Option<u64>,
     /// The digests of the API keys and admin keys from which the credential is derived. Each of these keys has to
@@ -58,8 +59,8 @@ pub struct Bound {
 }
 
 impl Bound {
-    /// Returns the preconditions that this bound is not revoked, or `None` if it is. `tenant.unchanged` is not among
-    /// them.
+    /// Returns the preconditions that this bound is not revoked, or `None` if it is revoked. The caller has to add
+    /// `tenant.unchanged`, the precondition that the tenant's record has not changed.
     pub(super) fn guards(&self, view: &View, tenant: &ActiveTenant) -> Result<Option<Vec<Compare>>, ReadError> {
         if self.token_epoch.is_some_and(|epoch| epoch < tenant.token_epoch) {
             return Ok(None);

@@ -53,8 +53,9 @@ use crate::gate::Gate;
 
 /// How often the stored settings are read.
 const READ_EVERY_MS: u64 = 500;
-/// A pool that only counts open watches and never refuses, because the limit depends on the user. The pool of requests
-/// bounds the watches of a tenant.
+/// A pool is a counter of a resource in use, normally with a limit. This pool only counts open watches and never
+/// refuses one, because the limit depends on the user. The watches of a tenant are limited by a separate pool, which
+/// counts its requests.
 const WATCHES: PoolSpec = PoolSpec {
     name: "watches",
     holds: "open watches, by user",

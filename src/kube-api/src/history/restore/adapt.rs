@@ -196,7 +196,8 @@ pub(super) fn has_ended_since(view: &View, key: &Key, object: &Value) -> Result<
             if resource_of(key) == JOBS {
                 return Ok(is_finished(&version));
             }
-            // A Pod that is being deleted ends because of that, which does not count. An earlier version decides.
+            // A Pod that is being deleted may have ended only because of the deletion, which does not count. So the
+            // last version from before the deletion decides.
             if !metadata::is_deleting(&version) {
                 return Ok(phase::has_ended(&version));
             }
@@ -241,8 +242,8 @@ fn goes_with_claim(volume: &Value) -> bool {
     rules::is_provisioned(volume) && field::text(volume, &["spec", "persistentVolumeReclaimPolicy"]) == Some("Delete")
 }
 
-/// Prepares an object for its creation, in place of `current` if there is one. Removes its status and its uid, unless
-/// it may have them again. Returns a note for the plan.
+/// Prepares an object for its creation, in place of `current` if there is one. Removes its status and its uid where the
+/// new object must not reuse them. Returns a note for the plan.
 pub(super) fn to_new(
     draft: &mut Draft,
     cluster: &Cluster,
@@ -357,7 +358,8 @@ pub(super) fn find_intact_volume(draft: &mut Draft, key: &Key) -> Result<Option<
         return Ok(None);
     };
 
-    // Other provisioners delete the data at once. Ours keeps a directory until it starts this Pod to remove it.
+    // Other provisioners delete the data at once. The built-in driver keeps a directory until it starts the Pod
+    // `cleaner`, which removes the directory.
     let cleaner = rules::sibling(key, PODS, "kube-system", &format!("delete-{}", key.parts().name));
     let cleaner = if is_directory(&volume) { cleaner } else { None };
     match cleaner {
@@ -394,8 +396,8 @@ fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, 
         match field::text(&volume, &["spec", "claimRef", "uid"]) {
             None => return Ok((false, note)),
             holder if holder == field::text(claim, &UID) => {
-                // Writing the volume makes the transaction of a controller fail that has just decided to delete the
-                // data.
+                // A controller may have just decided to delete the volume's data. Writing the volume makes that
+                // controller's transaction fail.
                 if goes_with_claim(&volume) {
                     field::set(&mut volume, &["status", "phase"], "Bound");
                     draft.add(Vec::new(), vec![put_back(&StoredObject::new(named, volume)).into()])?;

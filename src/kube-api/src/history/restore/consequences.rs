@@ -1,5 +1,6 @@
-//! For an undo, finds the objects that controllers and operators have deleted because of the command, although no owner
-//! reference says so.
+//! An *undo* takes back a *command*: a group of writes by one user, such as one run of kubectl. This file finds the
+//! objects that controllers and operators have deleted because of the command, although no owner reference says so. A
+//! *claim* is a PersistentVolumeClaim.
 //!
 //! The history records no causes. A deletion is *proven* to follow from the command in two cases: a StatefulSet has
 //! deleted the PersistentVolumeClaims of the ordinals that the command has scaled away, or an operator has deleted an
@@ -394,8 +395,8 @@ impl ConsequenceSearch<'_> {
         Ok(object.filter(|object| !rules::is_derived(key, object) && !belongs_to_pod(object)))
     }
 
-    /// Whether a deleted object is still missed. A controller creates its objects again, but a new claim lacks the old
-    /// one's data.
+    /// Whether a deleted object still needs to be brought back. A controller creates its objects again, but a new claim
+    /// lacks the data of the deleted claim.
     fn is_still_missing(&self, key: &Key, object: &Value) -> Result<bool, Problem> {
         if resource_of(key) != CLAIMS {
             return Ok(rules::controller(object).is_none() && is_gone(self.view, key)?);

@@ -4,6 +4,10 @@
 //! A dry run returns an id with a digest of its plan. A request that names this id fails if its own plan differs, and
 //! takes effect only once. A restore that is too large for one transaction is *staged*: its plan is stored, and the
 //! leader writes it in batches.
+//!
+//! The *source* is the earlier state that the objects come from, and the *scope* selects among them. An *undo* takes
+//! back a *command*: a group of writes by one user, such as one run of kubectl. A *switch* gives a
+//! PersistentVolumeClaim (*claim*) another volume.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -32,7 +36,7 @@ use crate::write::admission::reviews::Sent;
 /// A restore of more objects is staged, even if it would fit into one transaction, because all other writes would wait
 /// for that transaction.
 const OBJECTS_MAX: usize = 2_000;
-/// The most times that a restore is planned while other writes come first.
+/// The most times that a restore is planned when concurrent writes keep invalidating its plan.
 const PLANS_MAX: usize = 32;
 /// The most claims that one request may switch to other volumes. Each takes several operations of the one transaction.
 const SWITCHES_MAX: usize = 500;
@@ -345,7 +349,8 @@ async fn attempt(
         author = if task.switches.is_empty() {
             author::format_for_restore(&author, program, &request.headers, &plan.report.id)
         } else {
-            // A switch belongs to the command that has prepared the volumes.
+            // The history records a switch as a part of the client's command that has prepared the volumes, and not as
+            // a restore of its own.
             author::of_request(author, &request.headers)
         };
     }
@@ -374,8 +379,8 @@ async fn commit(
     let guards = grants.into_list().into_iter().chain(receipt.guards(cluster)?);
 
     if is_large {
-        // A restore that the tenant's budget would stop halfway must not begin. The budget is checked again after
-        // staging, because the stored pieces of the plan count too.
+        // A restore must not begin if it would exceed the tenant's budget halfway. The budget is checked again after
+        // staging, because the records that store the plan count against it too.
         let check_budget = || {
             api.budgets
                 .admit(&txn, &|key| view.get(key).ok().flatten())

@@ -100,7 +100,8 @@ impl Finisher {
         }
     }
 
-    /// Proposes one transaction for each cluster that needs one, and returns whether any did. `now_ms` is cluster time.
+    /// Proposes one transaction for each cluster that needs one, and returns whether any did. `now_ms` is the time of
+    /// the replicated clock.
     ///
     /// # Errors
     /// The state cannot be read.
@@ -184,7 +185,7 @@ async fn advance_cluster(writer: Arc<Writer>, cluster: Cluster, now_ms: u64) -> 
         return Ok(false);
     }
 
-    // If another write came first, the next turn plans again.
+    // If a concurrent write makes the transaction fail, the next call plans the batch again.
     replica.propose(txn, deadline).await?;
     Ok(true)
 }
@@ -288,7 +289,7 @@ fn plan_step(
             if sets_finalizers {
                 field::set_or_remove(&mut object, &FINALIZERS, finalizers);
             }
-            // An update of a definition adds to the stored versions in its status.
+            // An update of a CustomResourceDefinition adds to the stored versions in its status.
             if adapt::has_status(&kind) && resource_of(&key) != DEFINITIONS {
                 field::keep(&mut object, live, &["status"]);
             }
@@ -299,7 +300,7 @@ fn plan_step(
             if let Some(current) = &current {
                 draft.remove(&write, current)?;
             } else if resource_of(&key) == CLAIMS && (action != Some(Action::Create) || adapt::is_bound(&object)) {
-                // Its volume may have gone since the plan.
+                // The volume of a PersistentVolumeClaim may have been deleted since the restore was planned.
                 let note = adapt::to_new(draft, cluster, &key, &kind, &mut object, None)?;
                 if let Some(note) = note
                     && !matches!(note, Note::DataIsKept | Note::DataIsAway)
@@ -326,7 +327,8 @@ fn plan_step(
     Ok(())
 }
 
-/// Fails if the object's Namespace or definition is gone, and requires that both stay unchanged until the commit.
+/// Fails if the object's Namespace or CustomResourceDefinition is gone, and requires that both stay unchanged until the
+/// commit.
 fn require_parents(draft: &mut Draft, key: &Key) -> Result<(), Problem> {
     for parent in rules::parents(key) {
         if is_gone(&draft.view, &parent)? {

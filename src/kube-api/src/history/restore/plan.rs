@@ -1,8 +1,11 @@
 //! Plans a restore: builds its transaction and its report, one object at a time.
 //!
-//! Each object is authorized and admitted as a write of the caller. The *source* is the earlier state that the objects
-//! come from, and the *present* is the cluster as it is now. This file has the [`Planner`] and its loop; the submodules
-//! plan the single objects.
+//! Each object passes authorization and admission as a write of the caller. The *source* is the earlier state that the
+//! objects come from, and the *present* is the cluster as it is now. This file has the [`Planner`] and its loop; the
+//! submodules plan the single objects.
+//!
+//! Two restores are special: an *undo* takes back a *command*, such as one run of kubectl, and a *switch* gives a
+//! PersistentVolumeClaim (*claim*) another volume.
 
 mod delete;
 mod object;
@@ -83,8 +86,8 @@ pub(super) struct RestorePlan {
     pub(super) has_switch: bool,
     /// The compares that keep the caller's permissions valid.
     pub(super) grants: Compares,
-    /// A digest of what is written and what is overwritten, to compare the plan with its dry run. It is keyed, because
-    /// both may be Secrets.
+    /// A digest of what is written and what is overwritten, to compare the plan with its dry run. It is an HMAC,
+    /// because the objects may be Secrets.
     pub(super) digest: hmac::Context,
 }
 
@@ -252,8 +255,8 @@ impl Planner<'_> {
         self.waiting.objects.contains(key) || needed.any(|needed| self.waiting.objects.contains(&needed))
     }
 
-    /// Plans one object with `plan`. A refusal is only recorded, so that the other objects still show what else is
-    /// wrong, and which reviews are needed.
+    /// Plans one object with `plan`. A refusal is only recorded, so that planning the other objects still shows what
+    /// else is wrong, and which admission webhooks have to be called.
     fn visit(&mut self, key: &Key, object: Value, plan: Visitor<Self>) -> Result<(), Problem> {
         let has_to_wait = self.has_to_wait(key, &object);
         if has_to_wait {
@@ -268,8 +271,8 @@ impl Planner<'_> {
         self.task.attempts.take_warnings();
         let planned = self.plan_object(key, object, has_to_wait, plan);
 
-        // If the request has used up its allowance or was cancelled, that ends the whole plan, and is no refusal of
-        // this object.
+        // If the request has exceeded its limit of memory or CPU time, or was cancelled, the whole plan fails. That is
+        // not recorded as a refusal of this object.
         allowance::charge()?;
 
         match planned {

@@ -1,7 +1,9 @@
 //! The rules of a restore that depend on an object's kind: which objects are restored or pruned, which other objects
 //! each one needs, and in which order they are written.
 //!
-//! A *definition* is a CustomResourceDefinition, and a *claim* is a PersistentVolumeClaim.
+//! A *definition* is a CustomResourceDefinition, and a *claim* is a PersistentVolumeClaim. To *prune* is to delete the
+//! objects that the restored state did not have. A *command* is a group of writes by one user, such as one run of
+//! kubectl, which a restore can undo.
 
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::system_objects::addresses::{DEFAULT_RANGE, IP_ADDRESSES, SERVICE_CIDRS};
@@ -224,7 +226,8 @@ pub(super) fn rank(key: &Key) -> u8 {
         NAMESPACES | SERVICE_CIDRS => 1,
         CLAIMS => 3,
         PODS => 4,
-        // Limits come after the Pods and claims that may predate them, and before controllers create new ones.
+        // LimitRanges and quotas are written after Pods and claims, which may predate them and so violate them, but
+        // before the controllers that create new Pods and claims.
         ("", "limitranges" | "resourcequotas") => 5,
         ("apps" | "batch" | "quilt.sh", _) | ("", "replicationcontrollers") => 6,
         // Webhooks and aggregated APIs come last, because their servers do not run before the rest is there.

@@ -27,7 +27,7 @@ pub(super) fn deletes_claims(set: &Value) -> bool {
         || field::text(set, &["spec", "persistentVolumeClaimRetentionPolicy", "whenDeleted"]) == Some("Delete")
 }
 
-/// Whether a claim is gone, is being deleted, or goes as soon as its Pod has gone.
+/// Whether a claim is gone, is being deleted, or will be deleted as soon as its Pod is gone.
 pub(super) fn is_given_up(view: &View, claim: &Key) -> Result<bool, Problem> {
     Ok(record(view, claim)?.is_none_or(|(claim, _)| metadata::is_deleting(&claim) || belongs_to_pod(&claim)))
 }

@@ -50,8 +50,8 @@ pub enum Code {
 }
 
 impl Code {
-    /// Whether a newer state could lead to another answer, so that the refusal has to be repeated on a linearizable
-    /// view.
+    /// Whether a newer state could lead to another answer, so that the check that refused the request has to be
+    /// repeated on a linearizable view.
     pub const fn rests_on_state(self) -> bool {
         // A used idempotency key stays used.
         !matches!(

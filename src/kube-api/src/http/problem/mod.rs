@@ -86,7 +86,8 @@ impl Refusal for Problem {
         match &self.envelope {
             // A webhook or an admission policy has refused the request, and may have been deleted since.
             None if self.status.decided.is_some() => true,
-            // Quilt routes validate ranges (400) after they looked up the objects in the path.
+            // On a Quilt route even a 400 can depend on the state, because the route checks that values are in range
+            // only after it has looked up the objects in the path.
             Some(envelope) => envelope.code.rests_on_state(),
             None => matches!(self.code(), 401 | 403 | 404 | 409 | 410 | 422 | 429),
         }
@@ -321,8 +322,8 @@ fn log_shown_cause(status: &Status) {
 
 /// Logs why a request gets a 500. The span of the request adds its id.
 fn log_cause(status: &Status) {
-    // If the request has exceeded its allowance, this error is only a consequence, and the client gets that refusal
-    // instead.
+    // If the request has exceeded its limit of memory or CPU time, this error is only a consequence. The client gets
+    // the error about that limit instead.
     if quilt_shares::allowance::charge().is_err() {
         return;
     }
@@ -340,7 +341,8 @@ fn log_cause(status: &Status) {
     }
 }
 
-/// Reads and writes call conversion webhooks before they need the result, so clients never see this error.
+/// The error means that a conversion webhook has not been called yet. Reads and writes call the webhook before they
+/// need its result, so clients never see this error.
 impl From<Unanswered> for Problem {
     fn from(error: Unanswered) -> Self {
         Self::unavailable(error.to_string())

@@ -53,8 +53,8 @@ pub(crate) fn mark_change(cluster: &str) -> Option<Op> {
     marker_key(cluster).map(|key| Op::put(&key, "{}"))
 }
 
-/// Returns the configuration at the revision of `view` or a later one, and the compare that the admitted writes need.
-/// Returns `None` until every replica enforces webhooks.
+/// Returns the configuration at the revision of `view` or a later one, and the compare on the marker, which each write
+/// needs that passes admission under this configuration. Returns `None` if `cluster` is not valid in a key.
 ///
 /// Objects that a plan has added to the view are ignored, so a manifest is not reviewed by its own webhooks.
 pub(super) fn read(

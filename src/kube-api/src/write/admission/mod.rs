@@ -68,7 +68,8 @@ pub(super) fn plan(
     let scrutiny = reviews::for_object(write, view)?;
     let unreviewed = Reviews::default();
 
-    // Refusing what an agent reports, or what a replica maintains, would only freeze the object.
+    // The control plane itself writes what an agent reports and what a replica maintains. Refusing such a write under
+    // newer validation rules would only leave the object outdated, so it is validated by the oldest rules.
     let is_own = write.identity.kind == IdentityKind::ControlPlane;
     let request = Request {
         cluster: &write.cluster.id,

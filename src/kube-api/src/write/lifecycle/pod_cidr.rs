@@ -38,8 +38,8 @@ fn named_subnet(node: &Value) -> Option<&str> {
     all.min_by_key(|subnet| subnet.contains(':'))
 }
 
-/// Whether the subnet lies entirely outside the cluster's Pod range. Its author manages such a subnet, so it gets no
-/// record.
+/// Whether the subnet lies entirely outside the cluster's Pod range. The client that has set such a subnet manages it,
+/// so it gets no record.
 fn is_foreign(cluster: &Cluster, subnet: &str) -> Result<bool, Problem> {
     let range = pod_range(cluster)?;
     Ok(match Ipv4Block::parse_leniently(subnet) {
@@ -54,8 +54,8 @@ pub(crate) fn is_missing(node: &Value) -> bool {
     named_subnet(node).is_none() && !is_agent_node(node) && !metadata::is_deleting(node)
 }
 
-/// Refuses a subnet that a kubelet has chosen itself. Refuses every client's choice while the control plane has a
-/// replica of an earlier release, which would not release the subnet.
+/// Refuses a subnet that a kubelet has chosen itself. Warns if another client chooses a subnet outside the Pod range
+/// while the cluster has nodes of agents, which cannot reach that subnet.
 pub(super) fn admit(
     write: &ObjectWrite<'_>,
     view: &View,

@@ -258,7 +258,8 @@ async fn finalizers_and_nodes_are_put_back() {
     assert_refused(plane.post(RESTORE, &json!({"undo": id})).await, 409, "when its host joins again");
 }
 
-/// This happens after a drain, where a StatefulSet gives the new Pod the name of the old Pod.
+/// An undo does not bring back a deleted Pod that its controller replaces, even if the new Pod has the same name. That
+/// happens when the Pod of a StatefulSet is drained from a node.
 #[tokio::test]
 async fn pods_of_a_controller_are_left_to_it() {
     let plane = Plane::undoing().await;

@@ -60,7 +60,8 @@ impl Planner<'_> {
             if !self.notes.is_empty() {
                 return Ok(Some(Action::Skip));
             }
-            // A volume's binding is undone together with its claim, so it does not count as missed here.
+            // The undo of a user's command reports each change that it cannot take back. A volume's binding is not
+            // reported, because it is undone together with the volume's PersistentVolumeClaim.
             let follows_claim = rules::claim_of(key, live).is_some_and(|claim| self.is_undone(&claim));
             let is_missed = self.is_undone(key) && is_same && is_change(&object) && !follows_claim;
             if is_missed {
@@ -133,7 +134,8 @@ impl Planner<'_> {
         let mut object = self.decode(write.kind, object)?;
         let stored_versions = field::items(&object, &STORED_VERSIONS).to_vec();
 
-        // With the original's status, the operator of a copy would take over what the original's operator has made.
+        // A custom resource that the client has sent may be a copy of one that still exists. With the original's
+        // status, the copy's operator would take over what the original's operator has made.
         let is_sent_custom_resource = self.task.source.is_sent() && rules::is_custom(resource_of(key));
         if is_sent_custom_resource && adapt::has_status(write.kind) {
             let status = field::remove(&mut object, &["status"]);
@@ -167,7 +169,8 @@ impl Planner<'_> {
                     field::set(&mut new, &["status"], status.clone());
                 } else {
                     definitions::establish(write.store(), &draft.view, &write.cluster.id, &mut new)?;
-                    // The definition's objects come back in the versions in which they were stored.
+                    // The custom resources of a CustomResourceDefinition come back in the API versions in which they
+                    // were stored.
                     if !stored_versions.is_empty() {
                         field::set(&mut new, &STORED_VERSIONS, stored_versions);
                     }

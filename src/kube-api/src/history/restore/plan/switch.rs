@@ -52,8 +52,8 @@ impl Planner<'_> {
         let name = field::text_or_empty(&wish, &VOLUME_NAME);
         let volume_key = rules::volume_of(key, &wish).ok_or_else(|| Problem::bad_request("its volume has no name"))?;
 
-        // A caller who chooses a volume gets its data. So it needs `update` on the volume, even if that still names a
-        // claim of this name.
+        // A caller who chooses a volume gets its data. So the caller needs `update` on the volume, even if the volume's
+        // `claimRef` still names a claim of this name.
         self.allow("create", write)?;
         self.allow("update", &retarget_write(write, &volume_key)?)?;
 
@@ -237,7 +237,7 @@ impl Planner<'_> {
         let expected = field::text_or_empty(&target.volume, &HOLDER_UID);
         let is_reserved = rules::claim_of(&target.key, &target.volume).as_ref() == Some(key);
         let is_free = match current.filter(|current| field::text(current, &UID) == Some(expected)) {
-            // Under the same uid, the former volume would never be released.
+            // If the new claim had the uid of the claim that it replaces, the former volume would never be released.
             Some(current) => is_bound_to(current, target),
             None => self.take_uid(expected),
         };
@@ -255,7 +255,8 @@ impl Planner<'_> {
             self.update_volume(&write, &target.key, |volume| volumes::reserve(volume, claim))?;
         }
 
-        // Writing the volume also makes the transaction of a controller fail that has just decided to delete the data.
+        // A controller may have just decided to delete the volume's data. Writing the volume also makes that
+        // controller's transaction fail.
         let old = self.plan.draft.get(&target.key, write.kind)?.unwrap_or(target.volume);
         let mut new = old.clone();
         let status = json!({"phase": "Bound", "lastPhaseTransitionTime": write.attempts.now().rfc3339()});
@@ -330,7 +331,7 @@ impl Planner<'_> {
         let users = self.claim_users.get_mut(parts.namespace).and_then(|users| users.remove(parts.name));
 
         for key in users.unwrap_or_default() {
-            // A Pod without a node must not get the node of the former volume meanwhile.
+            // A Pod without a node must not be scheduled to the former volume's node before this transaction commits.
             self.plan.draft.rely_on(&key)?;
             let Some((pod, _)) = record(&self.plan.draft.view, &key)? else { continue };
             let Some(node) = field::text(&pod, &["spec", "nodeName"]).filter(|node| !node.is_empty()) else { continue };
