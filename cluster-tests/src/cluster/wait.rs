@@ -104,7 +104,7 @@ impl Cluster {
         self.admin(id)?.wait_until(&format!("replica {id}: {what}"), "/api/admin/status", is_wanted).await
     }
 
-    /// Waits until all features are in force. The feature level only rises while all replicas run.
+    /// Waits until all features are active. The feature level, which enables them, only rises while all replicas run.
     pub async fn wait_for_features(&self) -> Result<()> {
         let is_raised =
             |status: &Value| status["feature_level"]["in_force"] == status["feature_level"]["highest_supported"];

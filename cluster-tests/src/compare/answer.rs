@@ -1,5 +1,5 @@
 //! [`Answer`]: a reply in a normal form, without the parts that must differ between two servers, such as uids and
-//! times. Comparing upstream's answer with quiltd's gives [`Finding`]s.
+//! times. Comparing the answer of Kubernetes ("upstream") with quiltd's gives [`Finding`]s.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;

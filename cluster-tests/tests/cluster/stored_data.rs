@@ -1,6 +1,9 @@
 //! Tests that this release serves the data that each earlier release has left on disk. `cluster-tests/fixtures/COMMIT/`
 //! has the archived data directories and backups of the release with that commit, and JSON files with the answers to
 //! expect from them.
+//!
+//! The *feature level* is the version of the commands and formats in use. It rises once all replicas support a higher
+//! one, unless an operator *holds* it back.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -429,7 +432,8 @@ async fn add_ons_and_volume_backups_of_release_0_4_are_used() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let outside = directory.path();
     extract(&fixture("a88c1f7", "outside.tgz"), outside)?;
-    // Files are applied in the order of their names, so this namespace shows that the released file has had its turn.
+    // Files are applied in the order of their names, so once this namespace exists, the add-on file of the earlier
+    // release has been handled too.
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "added-later"}});
     std::fs::write(outside.join("addons/zz.json"), namespace.to_string())?;
 

@@ -188,7 +188,7 @@ async fn identify_owned_pods(admin: &Client) -> Result<Vec<Value>> {
 /// A rolling upgrade from an earlier release. After each step both releases lead in turn under writes through every
 /// replica, and one replica is downgraded and upgraded again. Nothing that the earlier release does not know is written
 /// before its last replica is replaced. Then the feature level rises, all data is there, and the earlier release
-/// refuses it. If both have the same level, it serves it.
+/// refuses the data. If both releases have the same level, the earlier one still serves the data.
 #[tokio::test]
 #[ignore = "cargo xtask upgrade builds the earlier release and runs this"]
 async fn replicas_are_upgraded_one_by_one() -> Result<()> {
@@ -356,7 +356,8 @@ async fn follow_manual(cluster: &Cluster, installed: &Installed, previous: &Path
         ensure!(verified.status.success(), "the earlier release cannot read {}: {verified:?}", file.display());
     }
 
-    // Without a new level the way back is still open. This comes last, because the backups of restarts replace older ones.
+    // Without a new level a downgrade is still possible. This comes last, because the backups of restarts replace older
+    // ones.
     if level == LEVEL {
         for program in [previous, current.as_path()] {
             installed.replace(program)?;

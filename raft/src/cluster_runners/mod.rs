@@ -1,8 +1,8 @@
 //! [`ClusterRunners`]: runs one task per cluster on every replica, for the controllers and for the scheduler.
 //!
 //! A *runner* ([`ClusterRunner`]) keeps an in-memory *index* of its cluster's objects current wherever it runs, and
-//! acts only on the leader (decision 68). A cluster has no task while its tenant is disabled, or while it does not fit
-//! into memory.
+//! acts only on the leader (decision 68). A cluster has no task while it is *paused* (its tenant is disabled) or *set
+//! aside* (its index does not fit into memory).
 //!
 //! - [`task`]: the life of one cluster's runner.
 //! - [`changes`] and [`inbox`]: what a runner receives.
@@ -386,7 +386,7 @@ impl<M: Send + 'static> ClusterRunners<M> {
                 Select4::Fourth(()) => {
                     directory.feature_level = replica.feature_level();
                     updated = None;
-                    // The runners learn of the new level as a change of their cluster's record.
+                    // The runners learn of the new feature level as a change of their cluster's record.
                     for runner in self.running.lock().values() {
                         runner.record.send_modify(|_| {});
                     }
@@ -436,7 +436,7 @@ impl<M: Send + 'static> ClusterRunners<M> {
     }
 }
 
-/// Calls `each` for the records of one resource of the tenant range, and watches them from there.
+/// Calls `each` for the records of one resource that is stored outside any cluster, and watches them from there.
 async fn list(replica: &Replica, resource: &str, each: impl FnMut(&Key, &Record)) -> Result<EventStream, RunnerError> {
     let prefix = KeyPrefix::resource("", "quilt.sh", resource)?;
     let listed = std::slice::from_ref(&prefix);

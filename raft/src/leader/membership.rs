@@ -312,8 +312,8 @@ impl Membership {
         Ok(to)
     }
 
-    /// Chooses among the other voters that answer and keep up: the one with the most room, then with the fewest flaws,
-    /// then with the longest log.
+    /// Chooses among the other voters that answer and keep up: the one with the most disk room, then the healthiest (in
+    /// service, connected to a majority, no slow disk), then the one with the longest log.
     fn choose_successor(&self, metrics: &Metrics, voters: &BTreeSet<u64>) -> Option<u64> {
         let others = voters.iter().copied().filter(|id| *id != self.id && alive(metrics, &self.peers, *id));
         let able = others.filter(|id| !is_left_behind(metrics, &self.peers, *id));

@@ -1,4 +1,7 @@
 //! `quiltd status`: the health of the control plane in one sentence, then a table of its replicas.
+//!
+//! The *feature level* is the version of the commands and formats in use. It rises once all replicas support a higher
+//! one.
 
 use std::time::{Duration, Instant};
 

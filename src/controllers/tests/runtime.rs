@@ -1,5 +1,7 @@
 //! Tests of the controllers' runtime on a real single replica. The tests change the cluster only by transactions, and
 //! play the scheduler and the agent themselves.
+//!
+//! A *plan* is the writes of one reconcile. A *reviewer* stands for a cluster's admission webhooks and policies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -482,7 +484,7 @@ async fn a_reviewer_sees_statuses_and_deletions() {
 }
 
 impl Bench {
-    /// Writes a record of the tenant range.
+    /// Writes a record that is stored outside any cluster, such as a tenant.
     async fn put_record(&self, resource: &str, name: &str, record: &Value) {
         let key = Key::new("", "quilt.sh", resource, "", name).expect("valid");
         let txn = Txn::new(Vec::new(), vec![Op::put(&key, record.to_string())]);
@@ -520,8 +522,8 @@ async fn a_disabled_tenant_is_paused() {
     bench.end().await;
 }
 
-/// A leader that finds a cluster too large for its memory sets it aside and serves the other clusters. The alarm ends
-/// when that cluster is deleted.
+/// A leader that finds a cluster too large for its memory runs no controllers for it, and serves the other clusters.
+/// The alarm ends when that cluster is deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_does_not_fit_is_set_aside() {
     let replica = Replica::memory(ReplicaId(1)).await;

@@ -44,7 +44,7 @@ pub enum Feature {
     ServiceRanges,
     /// Replicas apply add-ons, and record which version each has applied. Earlier releases do not have these records.
     AddOns,
-    /// Swept clusters are forgotten. Earlier releases do not know the command.
+    /// A deleted cluster is no longer tracked once all its rows are removed. Earlier releases do not know the command.
     ForgottenClusters,
     /// The oldest finished Pods are deleted. Leaders of earlier releases would keep them.
     FinishedPods,
@@ -156,7 +156,8 @@ mod tests {
     }
 
     /// Replicas of a published release claim to support its level, so a feature added to that level would act only on
-    /// the newer replicas. The count of a level goes down when its gates are removed, and never up.
+    /// the newer replicas. The count of a level goes down when the code stops checking for one of its features, and
+    /// never up.
     #[test]
     fn released_levels_are_closed() {
         let count = |level| Feature::ALL.into_iter().filter(|feature| feature.level() == level).count();

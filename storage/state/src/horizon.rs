@@ -1,5 +1,5 @@
 //! [`Horizon`]: what a reader must know besides the rows: the latest revision, how far back history goes, and which
-//! clusters were dropped.
+//! clusters were dropped (deleted).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

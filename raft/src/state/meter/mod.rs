@@ -22,7 +22,8 @@ use crate::state::view::View;
 /// Bytes of rows that the scan reads while apply waits.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Stands for a transaction that was admitted. It is dropped once the transaction is applied, or its leadership has ended.
+/// Stands for a transaction that the meter has accepted. It is dropped once the transaction is applied, or the
+/// leadership that accepted the transaction has ended.
 pub type Reservation = Box<dyn Send>;
 
 /// Counts the stored versions and admits writes. Apply and the proposer call its methods, so they must not block.
@@ -137,7 +138,8 @@ impl Changing<'_> {
                 Some(command::Kind::DropCluster(dropped)) if horizon.dropped.contains(&dropped.cluster) => {
                     meter.drop_cluster(&dropped.cluster);
                 }
-                // A replica that catches up may drop and forget a cluster in one batch.
+                // A replica that catches up may apply a cluster's deletion and the removal of its last traces in one
+                // batch.
                 Some(command::Kind::ForgetClusters(swept)) => {
                     swept.clusters.iter().for_each(|cluster| meter.drop_cluster(cluster));
                 }

@@ -44,7 +44,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         if !view.scaling.has_others(key) {
             view.scaling.adapters.clear_queues();
 
-            // No other autoscaler is left to free the answers, so this one is reconciled until they have expired.
+            // No other autoscaler is left to free the adapters' cached answers, so this one is reconciled until they
+            // have expired.
             if !view.scaling.adapters.is_empty() {
                 plan.requeue(context.after_ms(INTERVAL_MS));
             }

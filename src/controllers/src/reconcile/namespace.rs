@@ -3,6 +3,8 @@
 //!
 //! While objects remain, the conditions of the namespace say which, in the words of Kubernetes. A refused deletion
 //! keeps the namespace and the later objects of its resource. A refused Pod also keeps all other resources.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,7 +115,7 @@ impl Content {
             return false;
         }
 
-        // Most likely the first object is refused again, so a webhook answers for it before it gets the others.
+        // Most likely the first object is refused again, so a webhook is asked about it before the other objects.
         let is_alike = |write: &&Write| write.key().parts().resource == parts.resource;
         !(self.is_retry && plan.lacks_answers() && plan.writes.iter().filter(is_alike).count() == 1)
     }

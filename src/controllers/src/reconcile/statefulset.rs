@@ -3,6 +3,8 @@
 //!
 //! The name of a Pod is made from its ordinal, so that two can never exist for one ordinal, whichever replica leads.
 //! On a node that is silent a Pod may still run, so `termination` keeps it until the node returns or is deleted.
+//!
+//! A *plan* is the writes of one reconcile. It is committed only if the objects that it *relies on* are unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -329,7 +331,7 @@ impl StatefulSetReconciler<'_, '_> {
         for (ordinal, member) in
             self.members.iter().rev().filter(|(ordinal, _)| !self.desired.ordinals.contains(ordinal))
         {
-            // A claim would stay for ever if its Pod went before it has become its owner.
+            // A claim would stay for ever if its Pod were deleted before the Pod has become the claim's owner.
             let change = self.claims.set_owners(self.plan, *ordinal, &member.pod, false, context.now)?;
             if matches!(change, OwnerChange::Postponed | OwnerChange::Refused(_)) {
                 return Ok(false);
@@ -418,7 +420,7 @@ impl StatefulSetReconciler<'_, '_> {
             return Ok(Progress::Waiting);
         }
 
-        // Admission may have kept `keep_claims` from taking the claims back.
+        // Admission may have refused the write by which `keep_claims` resets the owners of the claims.
         let wanted = ordinal(self.set.name(), pod.name()).filter(|ordinal| self.desired.ordinals.contains(ordinal));
         if wanted.is_some_and(|ordinal| self.claims.is_any_owned_by(ordinal, pod)) {
             DELETE.report(self.plan, self.reference, pod, Some("it owns a claim that would be deleted with it"));

@@ -1,5 +1,9 @@
 //! [`Runner`]: runs the controllers of one cluster while this replica leads. Its loop applies the changes of the watch
 //! to the cache, reconciles the keys that they queue, and proposes the resulting plans.
+//!
+//! A *plan* is the writes of one reconcile. A *turn* is a bounded run of reconciles between two reads of the watch. The
+//! *resync* queues every object once under a new leader. A *pause* is the time for which a key waits after its plan was
+//! refused.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -52,7 +56,8 @@ const PAGE_BYTES: usize = 1 << 20;
 const STEPS_MAX: usize = 64;
 /// After this time the runners of other clusters get the thread.
 const TURN_MAX: Duration = Duration::from_millis(5);
-/// The reason of Events about a tenant's budget. They are accepted beyond it, if no others are written with them.
+/// The reason of Events about a tenant's budget. They are accepted beyond the budget, if no other Events are written
+/// with them.
 const BUDGET_EXCEEDED: &str = "BudgetExceeded";
 /// A runner that has reported a lasting problem stays for as long as that Event is kept. A new runner would report the
 /// problem in another Event.
@@ -288,7 +293,7 @@ impl<'a> Runner<'a> {
         !is_busy && self.queue.is_quiet() && self.queue.next_due().is_none() && !self.cache.has_timed_objects()
     }
 
-    /// Takes all new settings at once: a Job that starts to run needs the tokens of service accounts.
+    /// Reads the settings again, and starts a resync if they have changed.
     fn update_settings(&mut self) {
         let settings = read_settings(self.shared, &self.inbox.record.borrow_and_update());
         if settings != self.settings {
@@ -485,7 +490,8 @@ impl<'a> Runner<'a> {
 
         // The end of the pause is in the queue already.
         let Some(admitted) = admitted else { return };
-        // The condition is written during the pause, so that must not pass while the cluster waits.
+        // The condition is written during the pause, so the pause must not run out while the whole cluster waits for
+        // `resume_at`.
         let pause_from = self.resume_at.max(Instant::now());
         if let Some(pause) = self.refusals.refuse(&work, admitted, why, pause_from) {
             if pause.count == 1 {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::view::work::Controller;
 use crate::world::World;
 
-/// Returns a world with the claim `original` of 2 GiB on the node `n1`.
+/// Returns a simulated cluster with the claim `original` of 2 GiB on the node `n1`.
 fn start() -> World {
     let mut world = World::new();
     world.node("n1");

@@ -4,6 +4,8 @@
 //! Each replica renews its own certificates: the keys of both CAs are in the replicated state, encrypted with the root
 //! key. So a replica whose certificates expired while it was stopped needs no help from its peers. A replica also
 //! renews its certificates when the CAs are replaced, when an operator requests it, and when the wanted names change.
+//!
+//! *Shared names* are the DNS names and IP addresses that every replica has in its serving certificate.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,7 @@
 //! Restarts this process in place: it checks the program that is now installed at the path from which the process was
 //! started, and executes that program with the same arguments.
+//!
+//! The *feature level* is the version of the commands and formats that the replicas use.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -25,8 +27,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much of the output of a failed check is reported.
 const REASON_CHARS_MAX: usize = 600;
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
-/// The lowest feature level at which replicas restart one at a time. This release has the features of that level at
-/// every level, whereas a replica of the previous release would still wait for them.
+/// The lowest feature level at which replicas restart one at a time. This release uses the features of this level even
+/// below it, whereas a replica of the previous release would not, so the two would behave differently.
 const ROLLING_LEVEL_MIN: u32 = 2;
 
 static PATH: OnceLock<PathBuf> = OnceLock::new();

@@ -1,4 +1,4 @@
-//! Tests the rules of a rolling restart for replicas and agents, on made-up statuses.
+//! Tests the rules of a *roll* (a rolling restart) for replicas and agents, on made-up statuses.
 
 use quilt_api_types::restart::{Agent, AgentSteps, Hold, RestartState, Roll, Stop};
 use quilt_api_types::status::Status;

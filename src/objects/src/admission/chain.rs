@@ -162,7 +162,7 @@ impl Author<'_> {
     }
 }
 
-/// The settings of admission. They follow from the cluster's record, and from which steps every replica supports.
+/// The settings of admission. They follow from the cluster's record, and from which features every replica supports.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     /// A new Pod needs its service account and its priority class.

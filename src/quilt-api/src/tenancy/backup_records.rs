@@ -1,5 +1,7 @@
 //! The records that say which clusters have volume backups in the bucket, and which deleted tenants' backups must be
 //! purged. They are stored outside of any cluster, and count for no budget.
+//!
+//! A new *epoch* of the control plane begins with each restore from a backup.
 
 use std::time::Duration;
 

@@ -132,8 +132,8 @@ async fn a_kept_cluster_is_gone_like_a_dropped_one() {
     }
 }
 
-/// The cluster's name, its share of the budget, the Pod Security floor, the root key and the CA have all changed while
-/// the cluster was deleted.
+/// The cluster's name, its share of the budget, the tenant's minimum Pod Security level, the root key and the CA have
+/// all changed while the cluster was deleted.
 #[tokio::test]
 async fn a_cluster_comes_back_under_the_present_rules() {
     let plane = &Plane::start().await;
@@ -260,8 +260,8 @@ async fn creating_and_deleting_in_a_loop_keeps_a_bounded_amount() {
     assert!(is_dropped(plane, &last).await);
 }
 
-/// Whichever request comes first, a cluster is either back with its data or gone with it. A sweep may act on any
-/// earlier view, as the sweep of a former leader does.
+/// Whichever request comes first, a cluster is either back with its data or gone with it. The sweep, which drops the
+/// data of deleted clusters, may act on any earlier state, as it does on a former leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undelete_races_with_the_end_of_the_day_and_with_now() {
     let plane = &Plane::start().await;

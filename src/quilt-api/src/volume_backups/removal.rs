@@ -171,8 +171,8 @@ async fn forget_backups(call: &Call<'_>, cluster: &str, namespace: &str, name: &
     backup_records::commit(call.api, plan).await
 }
 
-/// Returns the directories in `parents` that must be deleted first, in order. A file goes before the files that it
-/// refers to, so that an interrupted deletion leaves no backup and no index without its data.
+/// Returns the directories in `parents` that must be deleted first, in order. A file is deleted before the files that
+/// it refers to, so that an interrupted deletion leaves no backup and no index without its data.
 pub(super) fn locate_referring_files(parents: &[String]) -> Vec<String> {
     let mut directories = Vec::new();
     for kind in ["snapshots", "index"] {

@@ -4,6 +4,9 @@
 //!
 //! A node writes only the repository of a claim that it keeps and that asks for backups. It reads another repository
 //! only while a new directory waits to be filled from it.
+//!
+//! A *grant* is a signature that lets a cluster read a repository. The *catalog* records the time, size and consistency
+//! of each backup. Deleted files stay in the *trash* for a week.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -179,8 +182,8 @@ pub(crate) async fn serve(
     };
     let range = parts.headers.get(header::RANGE).map(parse_range).transpose()?.flatten();
 
-    // The pools count the buffers, so they are allocated in a task of their own, and not charged to the request.
-    // Dropping the set aborts that task.
+    // The buffers count against the memory that tenants share for transfers, so they are allocated in a task of their
+    // own, and not charged to the request. Dropping the set aborts that task.
     let mut task = JoinSet::new();
     task.spawn(request.answer(parts.method.clone(), range, body).in_current_span());
     let answer = task.join_next().await.and_then(Result::ok);

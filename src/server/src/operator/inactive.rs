@@ -23,7 +23,7 @@ const OBJECTS_MAX: usize = 50_000;
 const RANGES_MAX: usize = 50_000;
 const PAGE: Limit = Limit { records: 500, bytes: 1 << 20 };
 
-/// Counts objects without effect at the current feature level. Blocks while it reads the state.
+/// Counts objects without effect, given the features that are active now. Blocks while it reads the state.
 pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadError> {
     let kinds: Vec<_> =
         KINDS.iter().filter(|(_, _, feature)| !feature.is_some_and(|feature| replica.is_active(feature))).collect();

@@ -107,7 +107,7 @@ pub(super) async fn join(
     let authorities = Roster::authorities(&view, root)?.ok_or_else(Refusal::no_authorities)?;
 
     let status = replica.status();
-    // A release that does not send the header supports only level 0.
+    // A release that does not send the header supports only feature level 0, the first version of commands and formats.
     let supported = headers.get(FEATURE_LEVEL).and_then(|level| level.to_str().ok()?.parse().ok()).unwrap_or(0);
     let level = status.feature_level.in_force;
     if supported < level {
@@ -135,8 +135,8 @@ pub(super) async fn join(
             peer_certificate,
             serving_ca: authorities.serving.certificate,
             peer_ca: authorities.peer.certificate,
-            // The key is read after the replica was added to the roster. So a rotation of the root key either waits for
-            // the new replica, or has already added the new key to `root`.
+            // The key is read after the replica was added to the stored list of replicas. So a rotation of the root key
+            // either waits for the new replica, or has already added the new key to `root`.
             root_key: root.text(),
             admin_key_sha256: operator.admin_key_sha256.clone(),
             shared_names,

@@ -1,4 +1,6 @@
 //! Decides which writes of a plan are stored: each passes [the admission chain](quilt_objects::admission::admit).
+//! A *plan* is the writes and Events that one reconcile wants to make. A *reviewer* runs admission webhooks and
+//! policies.
 //!
 //! A refused write is taken out of the plan, and the others stay. Writes that depend on each other, and Events that report
 //! them, form a [`Group`], which is admitted or refused as a whole.

@@ -1,5 +1,6 @@
-//! The review of the volumes that a restored control plane has inherited. Its backup may have caught a deletion that was
-//! undone later. So a volume that such a deletion would reach gets the policy `Retain`, which every provisioner obeys.
+//! The review of the volumes that a restored control plane has inherited. The backup may have been taken during a
+//! deletion that was undone later. So a volume that such a deletion would remove gets the policy `Retain`, which every
+//! provisioner obeys.
 
 use quilt_proto::Record;
 use quilt_values::field;

@@ -110,8 +110,8 @@ impl AdmissionRequest {
     pub(super) fn complete(&self, object: &mut Value) {
         if self.has_own_kind() {
             hooks::complete(&self.version, object);
-            // Webhooks and policies exist from this level of rules on. The chain adds the defaults of later levels
-            // after the last of them has run.
+            // Only the defaults up to `Rules::LEVEL_2` are set here. The chain adds the defaults of later levels after
+            // the last webhook or policy has run.
             validate::set_defaults(&self.version, object, validate::Rules::LEVEL_2);
         }
     }

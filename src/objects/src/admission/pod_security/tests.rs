@@ -284,7 +284,8 @@ fn no_label_lowers_the_floor() {
     }
 }
 
-/// Volumes that predate the floor can still be updated if their path stays the same, and so can be deleted.
+/// Volumes that predate the floor (the minimum Pod Security level of all namespaces) can still be updated if their path
+/// stays the same, and so can be deleted.
 #[test]
 fn a_floor_refuses_volumes_with_paths_of_the_node() {
     let host = Namespace { floor: Level::Baseline, ..Namespace::default() };

@@ -1,6 +1,5 @@
 //! Checks that relate several fields of a Deployment, ReplicaSet, ReplicationController, StatefulSet or DaemonSet. The
-//! rule
-//! table `apps.rules` calls them, and has the checks of single fields.
+//! rule table `apps.rules` calls them, and has the checks of single fields.
 //!
 //! A *share* is a number of Pods or a percentage, as in `maxSurge` and `maxUnavailable`.
 
@@ -16,8 +15,7 @@ use super::{NOT_NEGATIVE, Rules, invalid};
 /// Checks that a label selector is valid and matches the labels of the Pod template.
 ///
 /// If `empty` is given, an empty selector is refused, and `empty` names the kind in that error. If `malformed` is
-/// given, it
-/// is the detail of an extra error about a malformed selector, after the errors about the selector's parts.
+/// given, it is the detail of an extra error about a malformed selector, after the errors about the selector's parts.
 pub(super) fn check_selector(
     subject: &Subject<'_>,
     findings: &mut Findings,
@@ -26,7 +24,7 @@ pub(super) fn check_selector(
 ) {
     match (LabelSelector::from_object(Some(subject.value)), empty, malformed) {
         (Err(_), _, Some(detail)) => findings.refuse(subject, detail),
-        // Below feature level 2, the rule table does not check the selector's values.
+        // Under the oldest rules (`Rules::LEVEL_1`), the rule table does not check the selector's values.
         (Err(error), _, None) if subject.rules < Rules::LEVEL_2 => findings.refuse(subject, &error.to_string()),
         (Err(_), _, None) => {}
         (Ok(selector), Some(word), _) if selector.is_everything() => {

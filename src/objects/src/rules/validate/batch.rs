@@ -25,7 +25,7 @@ fn is_indexed(spec: &Value) -> bool {
 }
 
 pub(super) fn check_selector(subject: &Subject<'_>, findings: &mut Findings) {
-    // Only feature level 1 refuses an empty selector.
+    // Only the oldest rules (`Rules::LEVEL_1`) refuse an empty selector.
     let empty = if subject.rules < Rules::LEVEL_2 { Some("job") } else { None };
     apps::check_selector(subject, findings, empty, None);
 }

@@ -34,7 +34,7 @@ pub(super) fn check_quota_resources(subject: &Subject<'_>, findings: &mut Findin
         let at = subject.path().key(name);
         invalid(&mut findings.errors, &at, name, details);
 
-        // Feature level 1 allows fractions of extended resources.
+        // The oldest rules (`Rules::LEVEL_1`) allow fractions of extended resources.
         let is_exempt = subject.rules < Rules::LEVEL_2 && name.contains('/') && !name.starts_with("count/");
         let details = resource_amount(if is_exempt { "" } else { name }, amount);
         findings.errors.extend(details.iter().map(|detail| FieldError::invalid(&at, amount, detail)));

@@ -4,6 +4,9 @@
 //! describes the format. A rule that relates several fields is a Rust function, a [`Check`], that a table calls by
 //! name.
 //!
+//! The *feature level* is a replicated number that rises once all replicas support the next level. Higher levels add
+//! rules.
+//!
 //! This file has the parsed form of the tables. `parse` builds it once, and `apply` runs it on an object.
 
 mod apply;

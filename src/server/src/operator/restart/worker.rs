@@ -2,6 +2,7 @@
 //! also restarts the agents, and lets the feature level rise after an upgrade.
 //!
 //! Each replica restarts itself when its *turn* comes, which is when all replicas before it in the roll are done.
+//! The *feature level* is the version of the commands and formats in use. An operator's *hold* keeps it from rising.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;

@@ -136,7 +136,7 @@ pub(super) fn describe_backup(backup: &VolumeBackup) -> String {
     format!("backup {} of {} ago", shorten(backup), age(backup.taken_at, now()))
 }
 
-/// A backup, and what its user has to know before it is restored.
+/// A backup, and what the user has to know before restoring it.
 pub(super) struct BackupChoice<'a> {
     pub(super) backup: &'a VolumeBackup,
     pub(super) warnings: Vec<String>,

@@ -54,7 +54,7 @@ pub(super) fn check_only_storage(capacity: &Subject<'_>, findings: &mut Findings
     }
 }
 
-/// Checks the requested size of a claim. Feature level 1 accepts a size of 0.
+/// Checks the requested size of a claim. The oldest rules (`Rules::LEVEL_1`) accept a size of 0.
 pub(super) fn check_size(resources: &Subject<'_>, findings: &mut Findings) {
     const REQUEST: [&str; 2] = ["requests", "storage"];
     let size = amount(resources.value, &REQUEST);
@@ -117,7 +117,7 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
     let empty = json!({});
     let [spec, old_spec] = [claim.value, old].map(|claim| claim.get("spec").unwrap_or(&empty));
 
-    // `rest` is the new spec with the allowed changes undone. Feature level 1 allows every change except that of the
+    // `rest` is the new spec with the allowed changes undone. The oldest rules allow every change except that of the
     // volume.
     let mut rest = if claim.rules >= Rules::LEVEL_2 { spec.clone() } else { old_spec.clone() };
     let has_volume = !field::text_or_empty(old_spec, &["volumeName"]).is_empty();

@@ -23,8 +23,7 @@ pub(super) fn check_name(name: &Subject<'_>, findings: &mut Findings) {
 /// Refuses a change of a class's provisioner, unless the old one is the built-in provisioner of local volumes.
 ///
 /// The class `local-path` is created again when it is deleted, so another provisioner can take it over only by an
-/// update.
-/// Existing volumes are not affected, since they name their driver themselves.
+/// update. Existing volumes are not affected, since they name their driver themselves.
 pub(super) fn check_provisioner_change(provisioner: &Subject<'_>, findings: &mut Findings) {
     let Some(old) = provisioner.old.filter(|old| *old != provisioner.value) else { return };
     if *old == LOCAL_VOLUMES {

@@ -32,7 +32,8 @@ struct Parser<'a> {
     modules: &'a [&'a Module],
     set_names: HashMap<&'static str, usize>,
     lines: Peekable<vec::IntoIter<Line>>,
-    /// The feature level of the rules in the current table that have no `since=` of their own.
+    /// The feature level (version of the control plane's behaviour) from which the rules in the current table apply,
+    /// unless they have a `since=` of their own.
     since: Option<Rules>,
 }
 

@@ -1,4 +1,7 @@
 //! Tests of the format of rule tables, and that the built-in tables fit the types of their kinds.
+//!
+//! Each rule applies from a *feature level* on, a replicated number that rises once all replicas support the next
+//! level.
 
 use std::collections::HashSet;
 
