@@ -1,4 +1,4 @@
-//! Tests that this release serves the data that each earlier release has left on disk. `cluster-tests/fixtures/COMMIT/`
+//! Tests that this release serves the data that each earlier release has left on disk. `cluster-tests/fixtures/`
 //! has the archived data directories and backups of the release with that commit, and JSON files with the answers to
 //! expect from them.
 //!
