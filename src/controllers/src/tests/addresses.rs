@@ -36,6 +36,10 @@ fn missing_addresses_and_the_default_range_are_created() {
     let address = key(IP_ADDRESSES, "10.96.0.5");
     let range = key(SERVICE_CIDRS, "kubernetes");
 
+    // A new leader finds both missing in the first round, and they are deleted while it runs in the second.
+    world.delete(&address);
+    world.delete(&range);
+    world.restart();
     for _ in 0..2 {
         world.settle();
         let parent = json!({"resource": "services", "namespace": "default", "name": "web"});

@@ -342,6 +342,7 @@ fn an_ephemeral_volume_has_a_claim_while_its_pod_exists() {
     let volume = json!({"name": "tmp", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}});
 
     world.put(&pod, json!({"spec": {"volumes": [volume]}}));
+    world.restart();
     world.settle();
     let made = world.get(&claim).expect("present");
     assert_eq!(made["spec"]["storageClassName"], "local-path");

@@ -171,6 +171,8 @@ impl ClusterRunner for Runner {
                 Some(question) = self.inbox.messages.recv(), if self.questions.len() < QUESTIONS_MAX => {
                     self.questions.push(question);
                 }
+                // A change of the cluster's record that stayed unseen would restart this runner once it is idle.
+                Ok(()) = self.inbox.record.changed() => {}
                 () = tokio::task::yield_now(), if ready => {}
                 () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
             }

@@ -104,12 +104,6 @@ impl Policy {
 
         Self { enforce, audit, warn, errors }
     }
-
-    /// Whether the policy can refuse, record or warn about any Pod.
-    #[must_use]
-    pub fn has_effect(&self) -> bool {
-        [self.enforce, self.audit, self.warn].iter().any(|mode| mode.level != Level::Privileged)
-    }
 }
 
 fn parse_minor(version: &str) -> Option<u64> {
