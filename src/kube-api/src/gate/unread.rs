@@ -1,8 +1,8 @@
 //! [`UnreadChunks`]: tracks the parts of responses that are still buffered in connections. Only closing a connection
+//! frees them, so a client that has stopped reading is disconnected when other requests lack room.
 //!
 //! The memory for unread responses is a `Pool` in which each tenant has a guaranteed *share*. A *claim* is an amount
 //! taken from the pool, and its *holder* is the tenant that it counts against.
-//! frees them, so a client that has stopped reading is disconnected when other requests lack room.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

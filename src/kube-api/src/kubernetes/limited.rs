@@ -1,7 +1,7 @@
 //! Applies the request limits to the Kubernetes API: finds the sender of a request, decides its [`Class`], and counts
+//! it against that sender's limits. A *free* request is not counted.
 //!
 //! The *gate* limits the memory and CPU time of each tenant's requests.
-//! it against that sender's limits. A *free* request is not counted.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
+//! Tests the validation that applies from feature level 3 on, and the topology labels that a Pod gets from its node.
 //!
 //! The *feature level* is a replicated number that decides which features the replicas may write to their data.
-//! Tests the validation that applies from feature level 3 on, and the topology labels that a Pod gets from its node.
 
 use serde_json::json;
 

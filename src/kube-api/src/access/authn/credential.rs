@@ -1,9 +1,9 @@
 //! [`PresentedKeys`]: collects the credentials in a request, and tries each until one is valid. API keys and admin keys
 //! are looked up here by their digest; tokens and certificates have modules of their own.
 //!
+//! An invalid credential is `None`, whatever is wrong with it, so that a client cannot learn which keys exist.
 //!
 //! *Cluster time* is the clock of the replicated state, which all replicas share.
-//! An invalid credential is `None`, whatever is wrong with it, so that a client cannot learn which keys exist.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

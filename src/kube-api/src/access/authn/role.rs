@@ -1,8 +1,8 @@
 //! The roles of keys. [`KeyRecord`] is a stored API key or admin key, and [`LimitedKey`] is a tenant's API key with
+//! less than all rights.
 //!
 //! *Cluster time* is the clock of the replicated state, which all replicas share. A credential that is created with a
 //! short-lived credential inherits a *bound* from it: it expires and is revoked with its creator.
-//! less than all rights.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

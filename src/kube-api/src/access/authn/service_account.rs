@@ -1,7 +1,7 @@
 //! Authentication by service-account tokens. A token is valid as long as its signing key, its service account and the
+//! object that it is bound to exist, and the tenant of its cluster is not disabled.
 //!
 //! *Cluster time* is the clock of the replicated state, which all replicas share.
-//! object that it is bound to exist, and the tenant of its cluster is not disabled.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, OnceLock};

@@ -1,10 +1,10 @@
 //! [`Permit`]: admits a request under the limits of its user and tenant.
 //!
 //! A request first counts against the *budgets* of requests per minute. A watch then counts among its user's open
+//! watches. Any other request waits for *seats*, which bound how much a replica works on at once.
 //!
 //! The *gate* limits the memory and CPU time of each tenant's requests. It also limits the bytes of responses that a
 //! tenant's clients have not read yet: a tenant below that limit has *room*.
-//! watches. Any other request waits for *seats*, which bound how much a replica works on at once.
 
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
 //! Computes what an object would be without some of its writes, for an undo.
 //!
 //! Like a rebase in Git, it starts from the version before the writes that are *left out*, and applies all other writes
+//! again with a three-way merge. A later write that cannot be applied is a *conflict*.
 //!
 //! A *step* is a run of consecutive writes that are applied again as one. A *claim* is a PersistentVolumeClaim.
-//! again with a three-way merge. A later write that cannot be applied is a *conflict*.
 
 use std::rc::Rc;
 

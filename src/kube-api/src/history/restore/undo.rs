@@ -1,9 +1,9 @@
 //! Selects the objects of an undo, each as it would be without the undone *command*, such as one run of kubectl.
 //!
 //! These are the objects that the command wrote, and those that were deleted as a consequence, such as the contents of
+//! a deleted Namespace. The writes that follow from the command in this way are its [`Cascade`].
 //!
 //! A *conflict* is a later change that keeps the undo from taking back a write. A *claim* is a PersistentVolumeClaim.
-//! a deleted Namespace. The writes that follow from the command in this way are its [`Cascade`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

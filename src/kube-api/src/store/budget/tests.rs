@@ -1,7 +1,7 @@
+//! Tests the counting of usage and the refusals at a tenant's budget, on a model of the store with a simulated clock.
 //!
 //! A *budget* limits what a tenant stores, and the *ledger* keeps the running count. A *reserve* is a token bucket of
 //! bytes that lets one class of writes go on beyond the budget.
-//! Tests the counting of usage and the refusals at a tenant's budget, on a model of the store with a simulated clock.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
 //! A property test: for any commands by several users, the undo of one command gives the state without that command, or
+//! names each conflict and changes nothing.
 //!
 //! A *command* is a group of writes by one user, such as one run of kubectl. A *conflict* is a later write that keeps
 //! the undo from taking back a change.
-//! names each conflict and changes nothing.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
+//! Plans the deletions of a restore, and names the objects that would be deleted as a consequence.
 //!
 //! The *source* of a restore is the earlier state that it brings back. An *undo* is a restore that takes back one
 //! *command*, such as one run of kubectl. A *note* is a remark in the report of the restore.
-//! Plans the deletions of a restore, and names the objects that would be deleted as a consequence.
 
 use quilt_api_types::restore::{Action, STAYS};
 use quilt_proto::Key;
