@@ -2,6 +2,8 @@
 //!
 //! The API writes an IPAddress together with its Service. The IPAddress is missing if the Service is from a release
 //! that did not do so yet, or if the IPAddress was deleted.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::net::Ipv4Addr;
 

@@ -21,7 +21,7 @@ const DEFAULT_LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaul
 
 /// The number of roles that are read at a time.
 const PAGE: u32 = 100;
-/// A role cannot be larger than a transaction allows.
+/// The limit on the total size of the selected roles, because the aggregated role must fit into one transaction.
 const BYTES_MAX: usize = 768 << 10;
 
 /// Whether a role is cached: to find out which aggregated roles change with it, its labels are needed.
@@ -60,8 +60,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
     Ok(plan)
 }
 
-/// Returns the rules for the role at `key`, each once, in the order of the selectors and names. `None` if they are too
-/// many.
+/// Returns the rules for the role at `key`, each once, ordered by selector and then by the name of the selected role.
+/// `None` if the selected roles exceed `BYTES_MAX` together.
 fn gather_rules(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Option<Vec<Value>>, LoadError> {
     let Ok(prefix) = KeyPrefix::resource(view.cluster.id(), RBAC_GROUP, CLUSTER_ROLES) else {
         return Ok(Some(Vec::new()));

@@ -1,6 +1,8 @@
 //! VolumeAttachments: asks CSI drivers to attach the volumes of a node's Pods, lists the attached volumes in the Node's
 //! status for its kubelet, and has them detached when the kubelet no longer uses them. The key is that of the Node,
 //! which may be gone.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -122,7 +124,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
     }
 
-    // A kubelet mounts what its Node lists as attached, so a volume is detached only if it leaves that list.
+    // A kubelet mounts what its Node lists as attached. So update that list first, and detach nothing if admission
+    // refuses the update.
     let request = plan.begin_group();
     match node {
         Some(node) => report_attached(&mut plan, node, attached),
@@ -190,8 +193,8 @@ fn is_mounted(
         return false;
     }
 
-    // The taint may be left from an earlier outage of the node, if admission has refused its removal. So the Node's
-    // condition counts too.
+    // Count the time from the later of the Node's taint and the last change of its condition `Ready`. The taint alone
+    // may be left from an earlier outage, if admission has refused its removal.
     let Some(tainted) = facts.unavailable_since else { return true };
     if facts.ready == Ready::Yes {
         return true;

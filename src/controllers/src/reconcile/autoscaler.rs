@@ -1,5 +1,7 @@
 //! `HorizontalPodAutoscalers`: set the replicas of their target by the resource usage of its Pods, or by the metrics of
 //! *adapters*, the servers of custom and external metrics. The rules, conditions and Events are those of Kubernetes.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 mod adapted;
 mod limits;
@@ -82,7 +84,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     evaluation.evaluate(&spec)?;
     let Evaluation { mut value, mut plan, mut history, is_waiting, .. } = evaluation;
 
-    // `AbleToScale` is true for a moment in an evaluation that fails to scale. That is no transition.
+    // Keep the transition time of `AbleToScale` if its status ends up unchanged. An evaluation that fails to scale sets
+    // it to true and back to false, which is no transition.
     if let Some(known) = condition::get(&stored.value, "AbleToScale")
         && let Some(able) = condition::get_mut(&mut value, "AbleToScale")
     {

@@ -67,7 +67,7 @@ impl Hash for PodController {
 }
 
 impl CoveredPods {
-    /// Takes the counts that were kept for the budget at `key`, or counts its Pods anew.
+    /// Takes the counts that the last reconcile of the budget at `key` has left in the cache, or counts its Pods anew.
     fn take(view: &View<'_>, key: &Key, selector: LabelSelector) -> Box<Self> {
         if let Some(kept) = view.cluster.tallies.take::<Self>(key)
             && kept.selector == selector
@@ -157,7 +157,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     view.cluster.tallies.keep(key, covered, pods);
 
     if budget.value == before {
-        // These Events were already recorded when this same status was written.
+        // Drop the Events, because they were already recorded when this same status was written.
         plan.events.clear();
     } else {
         plan.update(budget);

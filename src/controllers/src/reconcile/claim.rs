@@ -190,7 +190,8 @@ impl<'a> ClaimBinder<'a> {
         let wanted = Claim::read(&self.claim.value);
         let first_node = self.node_of_first_user();
 
-        // The scheduler chooses among the volumes of such a class.
+        // If the class waits for the first consumer, the scheduler chooses the volume. So take one here only if a Pod
+        // that uses the claim already has a node, and the volume is usable there.
         let waits = class.waits_for_consumer;
         let is_near = |volume: &Volume| first_node.is_some_and(|node| volume.is_usable_on(node.name(), &node.labels));
         if let Some(volume) = matching::find_best_volume(self.view, self.claim, |volume| !waits || is_near(volume))? {
@@ -215,7 +216,8 @@ impl<'a> ClaimBinder<'a> {
         let source = match found {
             Ok(source) => source,
             Err(reason) => {
-                // No change wakes this controller when the claim's data source appears.
+                // Try again after a delay, because no change wakes this controller when the claim's data source
+                // appears.
                 self.plan.requeue(self.context.now.plus_secs(SOURCE_RETRY_SECS));
                 self.report_failure(&stored_class, &reason);
                 return Ok(());
@@ -258,7 +260,8 @@ impl<'a> ClaimBinder<'a> {
             return Ok(());
         };
 
-        // The node may already be deleting the data of a deleted volume.
+        // Do not bind to a deleted volume of the built-in provisioner, because its node may already be deleting the
+        // data.
         if volume.is_terminating() && volume.fields().csi_driver() == LOCAL_VOLUMES {
             return Ok(());
         }
@@ -355,8 +358,8 @@ impl<'a> ClaimBinder<'a> {
             self.annotate(name, provisioner);
         }
 
-        // A provisioner that has been asked removes the annotation with the selected node if it cannot provision a
-        // volume there.
+        // Name the node only in the first request to the provisioner. The provisioner removes that annotation if it
+        // cannot provision a volume there, and it must not be put back.
         if let Some(node) = node
             && class.needs_node()
             && !is_asked
@@ -463,7 +466,7 @@ impl<'a> ClaimBinder<'a> {
             return Ok(());
         }
         if volume.fields().csi_driver() == LOCAL_VOLUMES {
-            // Nothing limits the size of a directory.
+            // Expand the volume by just recording the new size, because nothing limits the size of a directory.
             let size = self.claim.fields().resources_requests_storage().cloned();
             field::set_or_remove(&mut volume.value, &capacity, size.clone());
             field::set_or_remove(&mut self.claim.value, &["status", "capacity", "storage"], size);

@@ -1,6 +1,8 @@
 //! CronJobs: create a Job at each time of a schedule, and delete old ones.
 //!
-//! The name of a Job is made from its scheduled time, so each time has one Job, whichever replica leads.
+//! The name of a Job is made from its scheduled time, so each time has one Job, even if the Raft leader changes.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -144,7 +146,8 @@ fn report_unexpected_jobs(plan: &mut Plan, cron: &Loaded<kind::CronJob>, unfinis
     }
 }
 
-/// Whether a Job was created for a time that the status lacks, because admission has refused the status.
+/// Whether a Job was scheduled after the CronJob's `lastScheduleTime`. That happens if admission has refused the update
+/// of the CronJob's status.
 fn is_unrecorded(cron: &Loaded<kind::CronJob>, job: &Loaded<kind::Job>) -> bool {
     let last = cron.fields().status_last_schedule_time().and_then(Timestamp::parse);
     job.annotation(SCHEDULED_AT).and_then(Timestamp::parse) > last
@@ -163,7 +166,8 @@ fn delete_old_jobs(
         Reverse((started.unwrap_or(Timestamp(u64::MAX)), job.key.clone()))
     });
 
-    // This Job is the only record that its scheduled time was served, so it must stay.
+    // Keep a Job whose scheduled time the CronJob's status lacks, because it is the only evidence that this time has
+    // had its Job.
     let kept = jobs.iter().find(|job| is_unrecorded(cron, job)).map(|job| job.uid());
 
     let limits = [

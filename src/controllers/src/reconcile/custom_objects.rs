@@ -1,6 +1,8 @@
 //! Deletes definitions of custom resources: first their objects, then the objects that these own, then the definition.
 //!
 //! The API creates no objects of a definition that is being deleted, so once none is left, there will be no new ones.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
 use quilt_objects::kinds::split_api_version;
 use quilt_proto::{Key, KeyPrefix};
@@ -54,7 +56,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
 
     if !plan.writes.is_empty() {
-        // A restore can stop the deletion, so the plan depends on the definition's version.
+        // Make the plan fail if the definition has changed, because restoring an earlier version of it cancels its
+        // deletion.
         plan.rely_on(key, object.revision);
         plan.more = true;
     }

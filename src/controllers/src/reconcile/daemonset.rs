@@ -2,6 +2,8 @@
 //! its successor beside it within `maxSurge`.
 //!
 //! The scheduler binds the Pods, each to the only node that its affinity names.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -41,7 +43,7 @@ const TOLERATED: [(&str, &str); 6] = [
 ];
 /// The taint that a Pod tolerates in addition if it uses the node's own network.
 const TOLERATED_ON_HOST_NETWORK: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
-/// The longest time between the creation of a Pod that ends at once and that of its successor.
+/// The longest backoff: a Pod that has ended is replaced at the latest this long after its creation.
 const RESTART_SECS_MAX: u64 = 900;
 
 /// One Pod of the set.
@@ -236,8 +238,8 @@ impl DaemonSetReconciler<'_, '_> {
         let on_delete = self.set.fields().update_strategy_type().is_some_and(|kind| kind == "OnDelete");
 
         let wanted = i64::try_from(sites.iter().filter(|site| site.is_wanted).count()).unwrap_or(i64::MAX);
-        // During an outage of all nodes, no node is wanted. A `maxSurge` in percent must still allow the surge that has
-        // begun.
+        // Count at least one node. During an outage of all nodes none is wanted, but a `maxSurge` in percent must still
+        // allow the surge that has begun.
         let wanted = wanted.max(1);
         let bound = |field: &str| {
             let value = self.set.fields().update_strategy_rolling_update().and_then(|rolling| rolling.get(field));
@@ -415,7 +417,8 @@ impl DaemonSetReconciler<'_, '_> {
             }
         }
 
-        // Where the new template cannot run, no successor will replace the old Pod.
+        // Delete old Pods on unwanted nodes as far as available Pods are spare, because no successor will replace them
+        // there.
         try_candidates(unwanted, spare, context, |old, context| self.delete(&old.pod, context))?;
         try_candidates(unavailable, i64::MAX, context, |(site, old), context| {
             let is_created = self.create(&site.node, context)?;

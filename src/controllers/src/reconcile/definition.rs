@@ -3,6 +3,8 @@
 //! The key is that of an API group instead of a single definition. Names are unique within a group, so one plan decides
 //! on all of its definitions. Otherwise two plans could accept the same name for two definitions, because neither would
 //! see the other.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::collections::HashMap;
 
@@ -66,7 +68,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             field::push(&mut loaded.value, &["metadata", "finalizers"], FINALIZER);
         }
 
-        // Without its finalizer, an established definition would be deleted before its objects.
+        // Admit the status and the finalizer together. Without its finalizer, an established definition would be
+        // deleted before its objects.
         let group = plan.begin_group();
         plan.update(loaded);
         if plan.admit_group(group, view, context.now)?.is_some() {

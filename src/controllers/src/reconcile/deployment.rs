@@ -6,6 +6,8 @@
 //!
 //! Each write of a set goes through admission as soon as it is planned, so the later steps and the status build only on
 //! what will be stored.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 mod revisions;
 mod scaling;
@@ -169,7 +171,8 @@ impl Rollout<'_> {
         let Some(new) = self.new else { return self.begin_rollout() };
         self.grow_new_set(new)?;
 
-        // An old set that cannot be shrunk does not keep the rollout from reaching its deadline.
+        // Update the status even if an old set cannot be shrunk, so that the rollout can still exceed its progress
+        // deadline.
         let shrunk = self.shrink_old_sets(new);
         self.end_step()?;
         shrunk

@@ -1,6 +1,8 @@
 //! Evictions by the control plane count against disruption budgets like evictions by clients: what a budget allows is
 //! in its status, and the status is updated in the transaction that deletes the Pod. Two drains that were decided on
 //! the same state cannot both use the same disruption.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
 //! Endpoints and `EndpointSlices` of the Pods that a Service selects. Without a selector, users write the Endpoints.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
 mod legacy;
 mod members;

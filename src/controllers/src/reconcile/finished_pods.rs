@@ -33,7 +33,8 @@ fn rank_pod(pod: &Object, now: Timestamp) -> Option<Timestamp> {
     let reported = backoff::ended_at(pod);
     let ended = if reported > now.plus_secs(CLOCK_SKEW_SECS) { pod.created } else { reported.min(now) };
 
-    // The back-off of a Job follows from its failed Pods. Without them it would use up its retries at once.
+    // Rank the failed Pods of a Job later by the longest back-off. The Job computes its back-off from them, and without
+    // them it would use up its retries at once.
     if facts.phase == Phase::Failed && pod.controller().is_some_and(|owner| owner.kind == "Job") {
         return Some(ended.plus_secs(backoff::MAX_SECS));
     }

@@ -4,6 +4,8 @@
 //! An object is deleted only when each of its owners was looked up, and either does not exist or is waiting for its
 //! dependents. A reference that cannot be followed proves nothing, so the object stays. Nor does a missing owner whose
 //! kind was not served yet when the object was created: the object comes from another cluster, where its owner is.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::collections::{HashMap, HashSet};
 
@@ -27,7 +29,7 @@ use crate::view::{LoadError, ReconcileContext, View};
 const ORPHAN_RETRY_SECS: u64 = 30;
 /// Most namespaces that are searched for an owner that is not in its dependent's namespace.
 const NAMESPACES_MAX: usize = 100;
-/// Most missing owners of one object that are looked for in them.
+/// Most missing owners of one object that are looked for in other namespaces.
 const SEARCHED_OWNERS_MAX: usize = 8;
 /// Most owners of one object whose revisions are preconditions of a plan: a transaction has a limited number of
 /// preconditions.
@@ -90,7 +92,8 @@ fn orphan_dependents(
         plan.admit_group(request, view, context.now)?;
     }
 
-    // A dependent that still refers to the owner would be deleted after it, and admission may refuse or undo an update.
+    // Remove the finalizer only if the plan really orphans every dependent. Admission may refuse or undo an update, and
+    // a dependent that still refers to the owner would be deleted after it.
     let is_orphan = |dependent: &&Value| {
         let references = typed::Metadata(dependent).owner_references();
         references.iter().all(|reference| typed::OwnerReference(reference).uid() != owner.uid)
@@ -149,7 +152,8 @@ fn delete_with_dependents(
     }
 
     if view.cluster.owned_by(&dependent.uid).any(|of| waits_for_dependents(of)) {
-        // Objects that own each other would wait for each other forever.
+        // Stop this object from blocking its owners' deletion, because objects that own each other would wait for each
+        // other forever.
         for reference in field::items_mut(&mut loaded.value, &["metadata", "ownerReferences"]) {
             field::set(reference, &["blockOwnerDeletion"], false);
         }
@@ -221,7 +225,7 @@ pub(super) fn follow_owners(
 fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Result<Option<Owners<'a>>, LoadError> {
     let mut owners = Owners::default();
     let mut resolvable = true;
-    // References with different uids can name one large object.
+    // Load each key only once, because references with different uids can name the same large object.
     let mut loaded = HashMap::new();
     for owner in object.owners.iter() {
         let key = match view.cluster.owner_key(object, owner) {

@@ -128,7 +128,8 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
         }
 
         if plan.admit_group(group, view, context.now)?.is_some() && !is_foreign {
-            // The nodes go on serving what the stored status lists.
+            // Admission has refused the new status. Keep the ports of the stored status reserved, because the nodes go
+            // on serving them.
             holders.extend(served_ports.into_iter().map(|port| (port, holder.clone())));
         }
     }
@@ -217,7 +218,8 @@ fn choose_addresses(
 
     let mut chosen: Vec<&Carrier<'_>> = serving.clone().filter(is_free).take(NODES_MAX).collect();
     if chosen.is_empty() {
-        // Nodes that are silent may only be cut off from the control plane, and go on serving.
+        // Fall back to the nodes in the Service's status that send no heartbeats. They may only be cut off from the
+        // control plane, and go on serving.
         let listed: BTreeSet<Ipv4Addr> = ingress_addresses(service).filter_map(|ip| ip.parse().ok()).collect();
         let is_listed = |carrier: &&Carrier<'_>| carrier.network.addresses.iter().any(|own| listed.contains(own));
         chosen = allowed.filter(|carrier| carrier.ready == Ready::Unknown).filter(is_listed).filter(is_free).collect();

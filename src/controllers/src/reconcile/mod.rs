@@ -1,5 +1,8 @@
 //! The controllers. Each is a pure function `(view, key, context) → plan`, which [`Controller::reconcile`] calls.
 //!
+//! The *view* is the cluster's state as the controller sees it, the *key* names the object to reconcile, and the *plan*
+//! is the resulting writes, which are committed as one transaction.
+//!
 //! - Workloads: `deployment.rs`, `replicaset.rs`, `statefulset.rs`, `daemonset.rs`, `job.rs`, `cronjob.rs`,
 //!   `workload.rs` and `autoscaler.rs`. They share `set.rs`, `revision.rs`, `ownership.rs` and `folded.rs`;
 //!   `statefulset_claims.rs` has the claims of StatefulSets.

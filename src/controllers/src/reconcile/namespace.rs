@@ -1,8 +1,9 @@
 //! Deletion of namespaces: first their Pods, then all other objects in them, then the namespace. Pods are deleted first
 //! because they may use the other objects (configuration, policies, Services) until they have ended.
 //!
-//! While objects remain, the conditions of the namespace say which, in the words of Kubernetes. A refused deletion
-//! keeps the namespace and the later objects of its resource. A refused Pod also keeps all other resources.
+//! While objects remain, the conditions of the namespace say which, in the words of Kubernetes. If admission refuses to
+//! delete an object, the namespace stays, and so do the objects of the same resource that follow in key order. If that
+//! object is a Pod, the objects of all other resources stay too.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -54,9 +55,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
 
     if !plan.writes.is_empty() {
-        // A restore can stop the deletion, so the plan depends on the namespace's version.
+        // Make the plan fail if the namespace has changed, because restoring an earlier version of it cancels its
+        // deletion.
         plan.rely_on(key, namespace.revision);
-        // The remaining objects are counted once all of them are being deleted.
+        // Ask for another plan. The remaining objects are reported only once all of them are being deleted.
         plan.more = true;
         return Ok(plan);
     }
@@ -115,7 +117,8 @@ impl Content {
             return false;
         }
 
-        // Most likely the first object is refused again, so a webhook is asked about it before the other objects.
+        // On a retry, stop after the first object of the resource until the webhooks have answered about it, because it
+        // is most likely refused again.
         let is_alike = |write: &&Write| write.key().parts().resource == parts.resource;
         !(self.is_retry && plan.lacks_answers() && plan.writes.iter().filter(is_alike).count() == 1)
     }
@@ -199,7 +202,8 @@ impl Content {
             return Some(summary);
         }
 
-        // The text of a refusal may differ each time, and each new message would cause another attempt at once.
+        // Keep the stored message if it names the same objects. The text of a refusal may differ each time, and each
+        // new message would cause another attempt at once.
         let start = format!("{summary}: ");
         match condition::get(namespace, CONTENT_FAILURE).map(|known| typed::Condition(known).message()) {
             Some(known) if known.starts_with(&start) => Some(known.to_owned()),

@@ -1,6 +1,8 @@
 //! Creates the objects that every namespace has: the service account `default`, and the CA that its Pods verify the API
 //! with; namespace `default` also has the Service of the API. As long as `kube-system` exists, so do the default roles
 //! and the other objects that every cluster has. Deleted objects are created again, and a changed CA is repaired.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use quilt_objects::rules::system_objects;
 use quilt_proto::Key;
@@ -44,7 +46,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
 
     if !plan.writes.is_empty() {
-        // The namespace may be deleted at the same moment.
+        // Make the plan fail if the namespace has changed, because it may be deleted concurrently.
         plan.rely_on(key, namespace.revision);
     }
     Ok(plan)
@@ -65,7 +67,7 @@ fn repair_ca(plan: &mut Plan, view: &View<'_>, namespace: &str) -> Result<(), Lo
     let Some(mut map) = view.load(&key)?.filter(|map| map.value.get("data") != Some(&data)) else { return Ok(()) };
 
     field::set(&mut map.value, &["data"], data);
-    // The client may have moved `ca.crt` to `binaryData`, and no key may be in both maps.
+    // Remove `binaryData`: the client may have moved `ca.crt` there, and no key may be in both `data` and `binaryData`.
     field::remove(&mut map.value, &["binaryData"]);
     field::remove(&mut map.value, &["immutable"]);
     plan.update(map);
@@ -118,7 +120,7 @@ fn create_api_service(plan: &mut Plan, view: &View<'_>, context: &mut ReconcileC
     let Some(place) = find_missing(view, "services", namespace, name)? else { return Ok(()) };
     let Some(claim) = view.cluster.key(INTERNAL, "serviceips", "", &address.to_string()) else { return Ok(()) };
     if view.source.record(&claim)?.is_some() {
-        // The deletion of any Service causes another reconcile.
+        // No retry is scheduled, because the deletion of any Service causes another reconcile.
         tracing::warn!(%address, "cannot create Service default/kubernetes: another Service has its address");
         return Ok(());
     }

@@ -3,6 +3,8 @@
 //! a node that is not ready gets the taint that evicts. With that taint, the node counts as *lost*.
 //!
 //! Pods of Workloads are left to the Workload's controller.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 pub(super) mod readiness;
 mod taints;
@@ -96,13 +98,13 @@ fn report_removal(view: &View<'_>, name: &str, context: &ReconcileContext) -> Pl
     let node = ObjectReference::from_object("v1", "Node", &json!({"metadata": {"name": name, "uid": uid}}));
     let message = format!("Node {name} event: Removing Node {name} from Controller");
     plan.record_event(node, EventType::Normal, "RemovingNode", message);
-    // The next reconcile forgets the node.
+    // Schedule one more reconcile, which drops what is remembered about the node.
     plan.requeue(context.now.plus_secs(1));
     plan
 }
 
-/// Returns whether the node has been silent for its whole timeout. If not, the plan is requeued for the end of the
-/// timeout.
+/// Returns whether the node has sent no heartbeat for its whole timeout. If not, it is reconciled again at the end of
+/// the timeout.
 fn check_heartbeat(plan: &mut Plan, view: &View<'_>, node: &Object, context: &ReconcileContext) -> bool {
     let silence_ms = view.heartbeats.silence_ms(view.cluster.id(), node.name(), context.cluster_ms);
     let Some(silence_ms) = silence_ms else { return false };
@@ -134,7 +136,7 @@ fn mark_unknown(
                 field::set(&mut unknown, &["reason"], "NodeStatusUnknown");
                 field::set(&mut unknown, &["message"], format!("No heartbeat for {seconds} s."));
             }
-            // An agent that reports no pressure would never take the condition back.
+            // Add no pressure condition for an agent that does not report it, because the agent would never reset it.
             None if is_agent && kind != "Ready" => continue,
             None => {
                 field::set(&mut unknown, &["reason"], "NodeStatusNeverUpdated");
@@ -227,7 +229,7 @@ fn update_node(
 
 /// Evicts the Pods of a draining node, as fast as disruption budgets allow.
 fn drain(plan: &mut Plan, view: &View<'_>, node: &Object, context: &ReconcileContext) -> Result<(), LoadError> {
-    // A Pod of a DaemonSet would be created on the same node again.
+    // Pods of DaemonSets are not evicted, because they would be created on the same node again.
     let is_daemon = |pod: &Object| pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
     let pods = view.cluster.on_node(node.name());
 

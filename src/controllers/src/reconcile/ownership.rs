@@ -1,5 +1,7 @@
 //! [`Claimant`]: decides which Pods belong to a StatefulSet, a DaemonSet or a Job, adopts matching orphans, and
 //! releases Pods that no longer match. Unlike ReplicaSets, these kinds also adopt Pods that have ended.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::sync::Arc;
 

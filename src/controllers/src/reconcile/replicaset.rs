@@ -1,5 +1,7 @@
 //! `ReplicaSets` keep `spec.replicas` Pods, adopt matching orphans, and release Pods that no longer match. So do
 //! `ReplicationControllers`, their predecessors, whose selector is a plain map.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
 mod counts;
 
@@ -58,7 +60,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     view.cluster.tallies.keep(key, counts, present);
 
     if has_strays && object.deletion.is_none() {
-        // Which Pods are missing is known only once these writes are stored. They cause another reconcile.
+        // Only adopt and release Pods now. How many Pods are missing is known once these writes are stored, and they
+        // cause another reconcile.
         claim_pods(&mut plan, view, object, &selector, &owner)?;
         plan.rely_on(key, set.revision);
         return Ok(plan);
@@ -156,7 +159,8 @@ fn note_failure(status: &mut Value, reason: &str, refusal: Option<&str>, now: Ti
         return field::retain(status, &["conditions"], |condition| !is_known(condition));
     };
 
-    // A Deployment needs to know that Pods stay, even if creations were refused before.
+    // A refused deletion replaces a condition about a refused creation, because the Deployment needs to know that the
+    // set's Pods are not going away.
     let is_outdated = |known: &Value| reason == FAILED_DELETE && typed::Condition(known).reason() != reason;
     field::retain(status, &["conditions"], |condition| !(is_known(condition) && is_outdated(condition)));
     if !typed::ReplicaSetStatus(status).conditions().iter().any(is_known) {

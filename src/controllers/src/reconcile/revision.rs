@@ -1,4 +1,6 @@
 //! ControllerRevisions: the earlier Pod templates of a StatefulSet or DaemonSet, for partial updates and rollbacks.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::cell::OnceCell;
 

@@ -1,5 +1,7 @@
 //! The steps that the controllers of StatefulSets and DaemonSets share. [`Set::load`] claims a set's Pods and records
 //! its template in a ControllerRevision, and [`write_status`] ends the reconcile.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::sync::Arc;
 
@@ -59,7 +61,8 @@ impl<K: Revisioned> Set<K> {
         }
 
         let is_admitted = is_ending(view, &loaded) || history.write_changes(plan, view, context.now)?;
-        // No webhook is asked about Pods while their revision may yet be refused.
+        // Withdraw the writes of Pods if their revision is refused, or still waits for a webhook's answer. No webhook
+        // is to be asked about Pods whose revision may yet be refused.
         if !is_admitted || plan.lacks_answers() {
             plan.withdraw_writes(|written| written.parts().resource == "pods");
             let mut status = loaded.revisioned_fields().status().cloned().unwrap_or_default();

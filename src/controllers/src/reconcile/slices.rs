@@ -1,5 +1,7 @@
 //! [`Slices`]: the EndpointSlices of one owner. An endpoint stays in its slice, so that a change of one Pod is a change of
 //! one slice, however many there are.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
 use std::collections::HashMap;
 
@@ -71,7 +73,7 @@ pub(super) struct Unchanged {
 #[derive(Default)]
 pub(super) struct Unwritten {
     pub(super) unchanged: Vec<Unchanged>,
-    /// The first refusal.
+    /// The first refusal of a write by admission.
     pub(super) refusal: Option<Refusal>,
 }
 

@@ -1,8 +1,9 @@
 //! StatefulSets: one Pod for each ordinal, with a name and claims of its own. Pods are created, updated and deleted in
 //! the order of their ordinals, or in parallel.
 //!
-//! The name of a Pod is made from its ordinal, so that two can never exist for one ordinal, whichever replica leads.
-//! On a node that is silent a Pod may still run, so `termination` keeps it until the node returns or is deleted.
+//! The name of a Pod is made from its ordinal, so that two can never exist for one ordinal, even if the Raft leader
+//! changes. On a node that sends no heartbeats a Pod may still run, so the controller in `termination.rs` keeps it
+//! until the node returns or is deleted.
 //!
 //! A *plan* is the writes of one reconcile. It is committed only if the objects that it *relies on* are unchanged.
 
@@ -133,7 +134,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     let mut status = build_status(set.fields(), &desired, &members, current, newest, history.collisions);
     if set::is_ending(view, &set) {
-        // Its revisions may be gone already, which completes no update.
+        // Keep `currentRevision`. The set's revisions may be deleted already, and that must not look like a completed
+        // update.
         field::keep(&mut status, set.fields().status().unwrap_or(&Value::Null), &["currentRevision"]);
         set::write_status(&mut plan, set, status);
         return Ok(plan);
@@ -217,7 +219,8 @@ struct StatefulSetReconciler<'a, 'v> {
 
 impl StatefulSetReconciler<'_, '_> {
     fn run(&mut self, context: &mut ReconcileContext) -> Result<(), LoadError> {
-        // A longer name leaves no room for the labels of Pods.
+        // Create no Pods if the revision's name is not a valid label value, because each Pod has that name as a label.
+        // This happens if the set's name is too long.
         if let Some(problem) = names::label_value(self.newest.name()).first() {
             let message = format!("create Pods in StatefulSet {} failed error: {problem}", self.set.name());
             self.plan.record_event(self.reference.clone(), EventType::Warning, "FailedCreate", message);
@@ -227,7 +230,7 @@ impl StatefulSetReconciler<'_, '_> {
         let writes_before = self.plan.writes.len();
         let blocked = self.keep_claims(context.now)?;
         if self.plan.writes.len() > writes_before {
-            // This is a plan of its own, because one that creates Pods may have to wait.
+            // Store the changed claims in a plan of their own, because a plan that creates Pods may have to wait.
             self.plan.more = true;
             return Ok(());
         }
@@ -242,7 +245,7 @@ impl StatefulSetReconciler<'_, '_> {
             None => self.update_next_pod(context)?,
         }
 
-        // An update holds only while the Pods that it counted as available stay unchanged.
+        // Make the deletions of an update conditional on the Pods that it counted as available being unchanged.
         if self.written.len() > written_before {
             let up = self.members.values().filter(|member| member.is_up() && !self.written.contains(&member.pod.key));
             for member in up.take(RELIES_ON_MAX) {
@@ -342,7 +345,8 @@ impl StatefulSetReconciler<'_, '_> {
             surplus.push(*ordinal);
         }
 
-        // No webhook is asked about a deletion that a refusal may yet rule out.
+        // Delete nothing until the webhooks have answered about the claims, so that no webhook is asked about a
+        // deletion that a refusal may yet rule out.
         if self.plan.lacks_answers() {
             return Ok(false);
         }
@@ -420,7 +424,8 @@ impl StatefulSetReconciler<'_, '_> {
             return Ok(Progress::Waiting);
         }
 
-        // Admission may have refused the write by which `keep_claims` resets the owners of the claims.
+        // Do not delete a wanted Pod that still owns a claim. Admission may have refused the write by which
+        // `keep_claims` resets the owners of the claims.
         let wanted = ordinal(self.set.name(), pod.name()).filter(|ordinal| self.desired.ordinals.contains(ordinal));
         if wanted.is_some_and(|ordinal| self.claims.is_any_owned_by(ordinal, pod)) {
             DELETE.report(self.plan, self.reference, pod, Some("it owns a claim that would be deleted with it"));
@@ -495,7 +500,7 @@ impl StatefulSetReconciler<'_, '_> {
             return Ok(Progress::Failed);
         }
 
-        // A mutation may have restored the Pod.
+        // A mutating webhook or policy may have undone the change, in which case the plan has no new write.
         if self.plan.writes.len() > writes_before {
             UPDATE.report(self.plan, self.reference, pod, None);
             self.written.insert(pod.key.clone());

@@ -1,5 +1,7 @@
 //! The PersistentVolumeClaims of a StatefulSet: one for each template and ordinal. Deleting them is left to garbage
 //! collection: as the retention policy says, their owner is the set or a Pod that is scaled away, or they have none.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
 use std::collections::HashSet;
 use std::sync::Arc;

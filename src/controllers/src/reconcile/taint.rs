@@ -21,7 +21,7 @@ pub(super) const EFFECT: &str = "NoExecute";
 /// The reason in the Event about an evicted Pod.
 pub(super) const EVICTED: &str = "TaintManagerEviction";
 
-/// Whether the taints of an unavailable node evict its Pods.
+/// Whether the taints of an unavailable node evict its Pods: they do if the node is `Lost`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Lost,
@@ -140,7 +140,7 @@ fn counts_down(view: &View<'_>, pod: &Object, taint: &Taint) -> bool {
 fn find_tolerated_secs(view: &View<'_>, pod: &PodFacts, taint: &Taint) -> Option<u64> {
     match pod.tolerations.iter().find(|one| one.tolerates(&taint.key, &taint.value, &taint.effect)) {
         Some(toleration) => toleration.seconds(),
-        // The Pod is older than the default tolerations.
+        // The Pod was created before Pods got default tolerations, so use the default time.
         None if is_of_unavailable_node(taint) => Some(view.settings.pod_toleration_secs),
         None => Some(0),
     }

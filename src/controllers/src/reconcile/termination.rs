@@ -3,6 +3,8 @@
 //!
 //! A Pod of a StatefulSet is not removed from a node that exists but is silent: it may still run there, and its
 //! successor would have the same name and claims. The taint `node.kubernetes.io/out-of-service` says that it does not.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use quilt_objects::kinds::split_api_version;
 use quilt_proto::Key;
@@ -68,7 +70,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             return Ok(plan);
         }
     } else if let Some(since) = unavailable_since(view, node) {
-        // The node cannot report the Pod's end.
+        // The node cannot report the Pod's end, so remove the Pod once the node has been unavailable for long enough
+        // and the Pod's grace period is over.
         let due = since.plus_secs(view.settings.placement_grace_secs).max(deletion);
         if due <= context.now || view.urgency == Urgency::Now {
             end_pod(&mut plan, view, pod, None, context.now)?;
@@ -95,7 +98,7 @@ fn collect_orphan(
     node: &str,
     context: &ReconcileContext,
 ) -> Result<(), LoadError> {
-    // A Workload's controller replaces its own Pods, and records the reason.
+    // Leave the Pod to its Workload's controller, which replaces it and records the reason.
     if pod.deletion.is_none() && is_kept_by_workload(view, pod) {
         return Ok(());
     }

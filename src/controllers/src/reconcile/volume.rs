@@ -1,6 +1,8 @@
 //! PersistentVolumes: their phase, and their reclamation once their claim is gone. A local directory with the policy
 //! `Delete` stays for as long as an *undo*, which restores deleted objects from the cluster's history, can bring its
 //! claim back. Then a *cleaner* Pod on its node removes the directory.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 mod review;
 
@@ -35,7 +37,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
 
     let relation = relation(view, &volume);
-    // The cache may be older than the volume, and a driver deletes a released volume without asking again.
+    // Confirm in the stored state that the claim is gone. The cache may be older than the volume, and a driver deletes
+    // a released volume without asking again.
     if matches!(relation, Relation::Left) && !rely_on_absent_claim(&mut plan, view, &volume)? {
         plan.requeue(context.now.plus_secs(1));
         return Ok(plan);

@@ -4,6 +4,8 @@
 //! Pod it replaces; the scheduler binds it, deletes the old Pod and updates the slot in one transaction. A Pod that may
 //! stay on its node is never moved, unless a client has requested to spread the Pods again: then they move one after
 //! the other, and the scheduler refuses moves that make no difference. A slot's id is called its *placement id*.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -30,7 +32,8 @@ use crate::view::{LoadError, ReconcileContext, View};
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reach {
     All,
-    /// Only the Pods that stored slots need. The placement id leads a later plan to them, also without a new status.
+    /// Only the Pods for slots that the Workload's stored status already has. A later plan finds these Pods by the
+    /// placement id in their annotation, even if the new status is not stored.
     StoredSlots,
 }
 
@@ -118,7 +121,8 @@ fn plan_slots(
             plan.rely_on(key, workload.revision);
         }
     } else {
-        // A status has all slots, so a large workload must not be written again for each Pod that starts.
+        // Let a plan that changes only counts be merged with later ones. The status lists all slots, so a large
+        // Workload must not be written again for each Pod that starts.
         let counts = same_but_counts(workload.value.get("status"), &status);
         plan.can_wait = counts && moves == moves_left && plan.writes.is_empty();
         field::set(&mut workload.value, &["status"], status);
@@ -257,7 +261,8 @@ impl SlotReconciler<'_, '_> {
     /// Keeps `slot` filled by a Pod of the current spec, on a node that may keep it.
     fn reconcile_slot(&mut self, mut slot: Slot, context: &mut ReconcileContext) -> Result<Slot, LoadError> {
         let replacement = self.replacement(&slot);
-        // In a Workload that 0.3.0 has written, two slots may name the same Pod. Agents go by the Pod's placement id.
+        // Check the Pod's placement id too, as agents do. In a Workload that release 0.3.0 has written, two slots may
+        // name the same Pod.
         let named = self.live.get(&slot.pod_name);
         let Some(pod) = named.filter(|pod| pod.annotation(PLACEMENT_ID) == Some(&slot.placement_id)).cloned() else {
             // Another client has deleted the Pod: its replacement fills the slot, or a new Pod if there is none.

@@ -111,7 +111,8 @@ impl Adapted<'_, '_> {
         let failed =
             |why: String| format!("unable to get external metric {}/{name}/{shown}: {why}", self.subject.namespace);
 
-        // The name stands for a resource in the path, and adapters expect those in lower case.
+        // Convert the metric's name to lower case: it takes the place of a resource name in the URL path, and adapters
+        // expect those in lower case.
         let values = self.read(EXTERNAL, &[&name.to_lowercase()], &[("labelSelector", selector.clone())], failed)?;
         let (replicas, current) = self.evaluate_total(values.iter().map(|(_, value)| value).sum())?;
         Ok((replicas, format!("external metric {name}({shown})"), current))

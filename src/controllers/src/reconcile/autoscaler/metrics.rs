@@ -15,9 +15,10 @@ use crate::memory::adapters::Times;
 use crate::typed::{self, WholeObject, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// The CPU that a Pod uses after its start says little about its load.
+/// For this long after a Pod's start, its CPU usage counts only if it was measured while the Pod was ready.
 const CPU_INITIALIZATION_SECS: u64 = 300;
-/// A Pod that was not ready so soon after its start has never been ready.
+/// An unready Pod whose condition `Ready` last changed within this time after its start counts as never having been
+/// ready.
 const INITIAL_READINESS_SECS: u64 = 30;
 /// Most metrics of one autoscaler that are evaluated. Each may read all Pods of the target.
 const METRICS_MAX: usize = 32;

@@ -20,7 +20,7 @@ pub(super) fn reconcile(view: &View<'_>, pod: &Object, now: Timestamp) -> Result
     }
 
     let Some(target) = condition::get(&loaded.value, DISRUPTION_TARGET).map(typed::Condition) else { return Ok(plan) };
-    // A kubelet ends its Pods without deleting them.
+    // Leave a condition that a kubelet has set, because a kubelet ends its Pods without deleting them.
     if target.status() != Some("True") || target.reason() == "TerminationByKubelet" {
         return Ok(plan);
     }

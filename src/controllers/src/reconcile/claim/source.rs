@@ -1,4 +1,6 @@
 //! [`Source`]: the data that the directory of a new claim is filled with, which is another claim's or a backup's.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use quilt_objects::rules::validate::Rules;
 use quilt_values::stored::StoredObject;
@@ -70,7 +72,8 @@ pub(super) fn find(view: &View<'_>, claim: &StoredObject) -> Result<Result<Optio
         return refuse("does not exist");
     };
 
-    // A claim can name any volume, also one with the data of another namespace.
+    // Check that the volume is bound to the original claim, because a claim can name any volume, also one with the data
+    // of another namespace.
     let volume = load("persistentvolumes", "", original.text(&["spec", "volumeName"]))?;
     let Some(volume) = volume.filter(|volume| volume.text(&["spec", "claimRef", "uid"]) == original.uid()) else {
         return refuse("is not bound");

@@ -1,5 +1,7 @@
 //! The `ReplicaSets` of a Deployment as its history: a set for each new template, revision numbers, and the deletion of old
 //! sets.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use quilt_values::well_known::LAST_APPLIED;
 use quilt_values::{condition, field};
@@ -234,7 +236,7 @@ impl Rollout<'_> {
         self.plan.update(changed);
 
         if self.plan.admit_group(group, self.view, self.context.now)?.is_none() {
-            // The plan must not write the Deployment a second time.
+            // Discard the other changes of the Deployment, so that the plan does not write it a second time.
             self.deployment.value.clone_from(&self.before);
         }
         Ok(())

@@ -145,7 +145,7 @@ impl Rollout<'_> {
         for index in old {
             let set = &self.sets[index];
             if set.count("availableReplicas") > set.replicas() {
-                // The set has yet to delete the Pods of the last step.
+                // Shrink no further, because the set has yet to delete the Pods of the last step.
                 surplus = 0;
             }
             let idle = (set.replicas() - set.available()).min(surplus).max(0);

@@ -1,4 +1,6 @@
 //! [`Set`]: a `ReplicaSet` as its Deployment sees it, and how the Deployment claims and writes its sets.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use quilt_values::label_selector::LabelSelector;
 use quilt_values::stored::StoredObject;
@@ -144,7 +146,8 @@ impl Rollout<'_> {
             return Err(Stop::Postponed);
         }
 
-        // A mutation may have changed the size, or have undone the whole update.
+        // Read the size back from the plan, because a mutating webhook or policy may have changed it, or have undone
+        // the whole update.
         if let Some(Write::Update(admitted)) = self.plan.writes.iter().rfind(|write| *write.key() == set.loaded.key) {
             let replicas = kind::ReplicaSet::fields_of(admitted).and_then(typed::ReplicaSet::replicas);
             field::set(&mut set.loaded.value, &["spec", "replicas"], replicas);

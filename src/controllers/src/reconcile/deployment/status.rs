@@ -37,7 +37,7 @@ fn renew_condition(deployment: &mut Value, kind: &str, status: &str, reason: &st
 }
 
 impl Rollout<'_> {
-    /// Returns `progressDeadlineSeconds`. The largest number means that progress is not reported.
+    /// Returns `progressDeadlineSeconds`, or `None` for `i32::MAX`, which means that progress is not reported.
     fn deadline_secs(&self) -> Option<u64> {
         let secs = self.deployment.fields().progress_deadline_seconds()?;
         if secs >= i64::from(i32::MAX) {
@@ -116,7 +116,7 @@ impl Rollout<'_> {
         self.report_counts();
         self.report_progress();
 
-        // The failure of the new set matters most.
+        // Copy the condition `ReplicaFailure` from a set, preferring the set of the current template.
         let mut sets = self.new.map(|new| &self.sets[new]).into_iter().chain(&self.sets);
         let failure = sets.find_map(|set| condition::get(&set.loaded.value, REPLICA_FAILURE));
         let deployment = &mut self.deployment.value;
@@ -134,7 +134,8 @@ impl Rollout<'_> {
             return condition::remove(&mut self.deployment.value, PROGRESSING);
         }
 
-        // Scaling and the loss of Pods are no rollout, and have no deadline.
+        // Leave the condition of a completed rollout as it is. Scaling and the loss of Pods are no rollout, and have no
+        // deadline.
         if self.progress().reason() == COMPLETE && self.count("replicas") == self.count_updated() {
             return;
         }
@@ -175,7 +176,7 @@ impl Rollout<'_> {
             return None;
         }
 
-        // The stored time has lost its fraction of a second.
+        // Add one second, because the stored time has lost its fraction of a second.
         let since = Timestamp::parse(self.progress().last_update_time())?;
         Some(since.plus_secs(self.deadline_secs()? + 1))
     }

@@ -1,6 +1,8 @@
 //! [`Addresses`]: the Endpoints of a Service, which preceded EndpointSlices. They are one object however many Pods
 //! there are, so large Endpoints are not written for every change: a pause follows each write. Slices never wait for
 //! that pause. A *member* is a Pod that the Service selects.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +24,8 @@ use crate::view::{self, LoadError, ReconcileContext, Urgency, View};
 const SUBSETS_BYTES_MAX: usize = 1_400 << 10;
 const TRUNCATED_ADDRESSES: usize = 1_000;
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
-/// Endpoints that are larger than a slice stay as they are for a millisecond per address, but no longer than this.
+/// The longest pause. For Endpoints with more addresses than fit into a slice, the pause lasts one millisecond per
+/// address.
 const PAUSE_MS_MAX: usize = 1_000;
 
 /// The reasons of the Events about a refused write.
@@ -157,7 +160,8 @@ impl Addresses {
 
         let mut value = json!({ "metadata": context.new_metadata(service.namespace(), service.name()) });
         self.fill(&mut value, service);
-        // Each attempt has another uid, which would make each refusal a new Event.
+        // Leave the uid out of the Event's subject. Each attempt has another uid, which would make each refusal a new
+        // Event.
         let reference =
             ObjectReference { uid: String::new(), ..ObjectReference::from_object("v1", "Endpoints", &value) };
 

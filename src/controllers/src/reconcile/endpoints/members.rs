@@ -263,7 +263,7 @@ impl<'a> MemberReader<'a> {
         let is_ipv6 = facts.ip.contains(':');
         let loaded = if self.by_name || is_named || is_ipv6 { view.load_as::<kind::Pod>(&pod.key)? } else { None };
 
-        // Services have only IPv4, which may be the second family of a Pod.
+        // If the Pod's first address is IPv6, look for its IPv4 address, because Services have only IPv4.
         let ip = if is_ipv6 { loaded.as_ref().and_then(find_ipv4_address) } else { Some(&*facts.ip) };
         let Some(ip) = ip else { return Ok(None) };
 

@@ -159,7 +159,8 @@ impl ZoneShares {
 
 /// Returns the allocatable millicores of each zone.
 fn sum_cpu_by_zone<'a>(view: &View<'a>) -> Result<BTreeMap<&'a str, u128>, Obstacle> {
-    // Most nodes are alike, so few texts have to be parsed.
+    // Group the nodes by zone and by the JSON text of their allocatable resources. Most nodes are alike, so few texts
+    // have to be parsed.
     let mut alike: BTreeMap<(&str, &str), u128> = BTreeMap::new();
     for node in view.cluster.resource("", "nodes", "").filter_map(|node| describe_node(node)) {
         *alike.entry(node).or_default() += 1;

@@ -50,8 +50,8 @@ pub(super) fn note_failure(view: &View<'_>, job: &Object, pod: &Object) -> Resul
     Ok(())
 }
 
-/// Returns when the next Pod may be created after the failures since the last success. A new leader waits as long,
-/// except that it does not know the failed Pods that were deleted.
+/// Returns when the next Pod may be created after the failures since the last success. A new Raft leader computes the
+/// same time, except that it does not know the failed Pods that were deleted.
 pub(super) fn after_failures(view: &View<'_>, job: &Object, pods: &[Arc<Object>]) -> Option<Timestamp> {
     let in_phase = |phase: Phase| {
         pods.iter().filter(move |pod| pod.deletion.is_none() && pod.pod().is_some_and(|facts| facts.phase == phase))

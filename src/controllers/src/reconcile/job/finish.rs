@@ -1,4 +1,6 @@
 //! Decides when and why a Job finishes, writes its final conditions, and deletes it after its time to live.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::sync::Arc;
 

@@ -2,6 +2,8 @@
 //!
 //! A Pod enters the counters in the transaction that removes its finalizer. While it has to keep the finalizer, the status
 //! lists it in `uncountedTerminatedPods`. If the status is refused, all Pods keep their finalizers.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -126,7 +128,7 @@ pub(super) fn release_pod(plan: &mut Plan, view: &View<'_>, pod: &Object, now: T
     plan.admit_group(group, view, now)?;
 
     let is_released = match plan.writes.iter().rfind(|write| *write.key() == pod.key) {
-        // A mutation may have restored the finalizer.
+        // A mutating webhook or policy may have put the finalizer back.
         Some(Write::Update(written)) => {
             typed::Metadata(&written.value).finalizers().iter().all(|held| held != FINALIZER)
         }

@@ -1,5 +1,7 @@
 //! [`JobSync`]: one reconcile of a Job that has not finished. It counts the Pods that have ended, then creates or deletes
 //! Pods, and writes the status with them.
+//!
+//! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -158,8 +160,8 @@ impl<'a> JobSync<'a> {
                 continue;
             }
 
-            // With a limit per index, a failed Pod may have to wait for its replacement, so all Pods of such a Job are
-            // read.
+            // Stop reading once the plan has enough Pods to count, unless the Job has `backoffLimitPerIndex`. There a
+            // failed Pod may have to wait for its replacement before it is counted, so all Pods are read.
             if new.len() >= COUNTED_MAX && self.spec.backoff_limit_per_index.is_none() {
                 self.is_partial = true;
                 continue;
@@ -354,7 +356,7 @@ impl<'a> JobSync<'a> {
         Ok(())
     }
 
-    /// Whether the delay after the failure of an index is over. If not, the plan is requeued for its end.
+    /// Whether the backoff after the failure of an index is over. If not, the Job is reconciled again when it ends.
     fn is_due(&mut self, failed: &Ended, now: Timestamp) -> Result<bool, LoadError> {
         let (counted, ignored) = failed.failures_of_index();
         let failures = usize::try_from(counted.saturating_add(ignored)).unwrap_or(usize::MAX);

@@ -99,7 +99,8 @@ impl PodUsage {
     }
 
     fn sum(&self) -> Amounts {
-        // A sum has the format of its first amount, so the order must not depend on history.
+        // Sort by the first Pod's key. A sum has the format of its first amount, so the order must not depend on the
+        // order of earlier changes.
         let mut alike: Vec<_> = self.alike.values().collect();
         alike.sort_unstable_by(|(_, one), (_, other)| one.first().cmp(&other.first()));
 

@@ -17,7 +17,8 @@ use crate::view::View;
 
 /// A failed Pod delays new ones only for this long after its creation.
 const FAILURE_WINDOW_SECS: u64 = 3_600;
-/// Each missing Pod may fail so often before its successor waits. The pause then doubles from a second to 256.
+/// Each missing Pod may fail this many times before its successor waits. The backoff then doubles from 1 to 256
+/// seconds.
 const FREE_FAILURES: usize = 2;
 const DOUBLINGS_MAX: usize = 8;
 
@@ -111,7 +112,8 @@ impl Counts {
         }
 
         let (newest, _) = self.failed.last_key_value()?;
-        // A Pod that has become ready since shows that new ones can run.
+        // There is no backoff if a Pod has become ready since the last failed one was created, because that shows that
+        // new Pods can run.
         if self.ready_since.last_key_value().is_some_and(|(ready, _)| ready > newest) {
             return None;
         }
