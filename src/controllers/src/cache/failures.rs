@@ -9,7 +9,8 @@ use std::fmt;
 use parking_lot::Mutex;
 use quilt_values::timestamp::Timestamp;
 
-/// Every back-off has reached its limit after this many failures.
+/// The most failures that are remembered for one place, such as a node. Every back-off has reached its longest delay by
+/// then.
 const KEPT_MAX: usize = 12;
 /// A place, such as a node, without a failure for this long begins its back-off again.
 const QUIET_SECS: u64 = 1800;

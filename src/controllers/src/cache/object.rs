@@ -1,5 +1,5 @@
 //! [`Object`]: the part of one object that controllers cache. It has a few dozen fields, which are read from the stored
-//! bytes without building a document. The whole object is loaded from the replica when a plan needs to change it.
+//! bytes without building a document. The whole object is loaded from the replica when a reconcile needs to change it.
 
 mod read;
 
@@ -168,8 +168,8 @@ impl Object {
     }
 }
 
-/// Parses the selector of a workload or a budget. Returns `None`, which selects nothing, when it is absent or
-/// malformed.
+/// Parses the selector of a ReplicaSet, a disruption budget or the like. Returns `None`, which selects nothing, when it
+/// is absent or malformed.
 #[must_use]
 pub fn label_selector(selector: Option<&Value>) -> Option<LabelSelector> {
     let selector = selector.filter(|selector| selector.is_object())?;

@@ -80,7 +80,8 @@ impl Tallies {
         tally.downcast_ref().map(read)
     }
 
-    /// Keeps a tally of this many Pods up to date until the object at `key` is deleted, if that is worth it.
+    /// Keeps a tally of this many Pods up to date until the object at `key` is deleted. The tally is dropped instead if
+    /// it has fewer than `PODS_MIN` Pods, or would exceed `TALLIES_PER_OBJECT`.
     pub(crate) fn keep(&self, key: &Key, tally: Box<dyn Tally>, pods: usize) {
         let mut kept = self.0.lock();
         kept.remove(key);

@@ -73,7 +73,7 @@ pub enum HeartbeatError {
 }
 
 impl Table {
-    /// Returns the record of a node for a change. A new record has `alive_ms`.
+    /// Returns the record of a node, and marks it as changed. A missing record is created with `alive_ms`.
     fn change_node(&mut self, key: (String, String), alive_ms: u64) -> Result<&mut NodeRecord, HeartbeatError> {
         if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&key) {
             return Err(HeartbeatError::Full);

@@ -79,7 +79,7 @@ impl Silences {
             self.periods.pop_back();
         }
 
-        // If there is no room, the shortest is the least important.
+        // If the queue is full, the new period is left out, because it is the shortest and so the least important.
         if self.periods.len() < PERIODS_MAX {
             self.periods.push_back(self.heard_ms..now_ms);
         }
@@ -97,7 +97,8 @@ impl Silences {
             period.end - period.start >= if began_together { timeout_ms / 2 } else { timeout_ms }
         };
 
-        // After an outage of the control plane, the first heartbeat may still be to come.
+        // No node has been heard for a whole timeout, so none is to blame yet. After an outage of the control plane,
+        // the first heartbeat may still be to come.
         if now_ms >= self.heard_ms + timeout_ms {
             return now_ms;
         }

@@ -1,8 +1,9 @@
 //! [`ScalingHistory`]: the recent recommendations and changes of autoscalers, in the leader's memory. As in Kubernetes,
 //! a new leader starts with the present number of replicas.
 //!
-//! A reconcile may be repeated or rejected, so it changes only a copy of its history. Its plan carries that copy as a
-//! [`HistoryChange`], which counts once the plan has been carried out.
+//! A reconcile may be repeated or rejected, so it changes only a copy of its autoscaler's history. Its *plan* (the
+//! transaction that it returns) carries that copy as a [`HistoryChange`], which replaces the history once the plan has
+//! been carried out.
 
 use std::collections::{BTreeMap, HashMap};
 

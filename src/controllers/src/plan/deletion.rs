@@ -1,6 +1,6 @@
 //! Deletes objects as the API does: Pods with their grace period, objects with finalizers by setting their deletion
-//! timestamp, the rest at once. Each deletion goes through admission as soon as it is planned, and a refusal is
-//! returned to the caller.
+//! timestamp, the rest at once. The deletions are added to a *plan*, the transaction that one reconcile returns. Each
+//! goes through admission as soon as it is added, and a refusal is returned to the caller.
 
 use quilt_objects::rules::system_objects::SYSTEM_NAMESPACES;
 use quilt_objects::rules::system_objects::addresses::IP_ADDRESSES;
@@ -170,7 +170,7 @@ pub fn remove_finalizer(plan: &mut Plan, cluster: &Cluster, loaded: impl Into<St
     let is_terminating = typed::Metadata(&loaded.value).deletion_timestamp().is_some();
     let grace = typed::Metadata(&loaded.value).deletion_grace_period_seconds().unwrap_or_default();
 
-    // The content of a Namespace is deleted before it.
+    // A Namespace is removed only after its content, that is, once its `spec.finalizers` are empty too.
     let is_emptied = kind::Namespace::fields_of(&loaded).is_none_or(|namespace| namespace.finalizers().is_empty());
 
     if was_last && is_terminating && grace == 0 && is_emptied {

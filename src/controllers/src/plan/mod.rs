@@ -82,7 +82,8 @@ pub(crate) struct Size {
     pub(crate) bytes: usize,
     /// The approximate size of the removed objects. It does not count against the tenant's limit on the rate of writes.
     deleted_bytes: usize,
-    /// How long the tenant's next plan with large objects waits at least, because of the admitted objects.
+    /// How long the tenant's next plan with large objects waits at least, because of the size of this plan's new
+    /// objects.
     pub(crate) pause: Duration,
 }
 
@@ -182,7 +183,8 @@ impl Plan {
         self.is_closed = true;
     }
 
-    /// Whether the plan may admit one more object, if it may create at most `objects`. If not, the plan is now full.
+    /// Whether one more new object may be added, given that the plan may create at most `objects`. If not, the plan
+    /// counts as full from now on.
     pub(crate) fn may_admit(&mut self, objects: usize) -> bool {
         let is_large = self.size.bytes >= ADMITTED_BYTES_MAX || self.size.pause >= PAUSE_MAX;
         self.is_closed |= self.size.admitted > 0 && (self.size.admitted >= objects || is_large);

@@ -66,7 +66,7 @@ impl WritePaces {
     }
 }
 
-/// Returns the share of a tenant's time that the writing of these objects uses up.
+/// Returns how long writing these objects takes at a tenant's permitted rate.
 fn estimate_write_time(objects: usize, bytes: usize) -> Duration {
     let ordinary = bytes.min(objects * ORDINARY_OBJECT_BYTES);
     time_to_write(ordinary, BYTES_PER_SECOND) + time_to_write(bytes - ordinary, LARGE_BYTES_PER_SECOND)

@@ -1,5 +1,5 @@
 //! The operations on Pods that several controllers share: creating them from templates, deleting them, and deciding
-//! whether they are ready.
+//! whether they are ready. A *plan* is the writes and Events that one reconcile returns.
 
 use quilt_objects::rules::hooks::{default_service_account, initial_pod_status};
 use quilt_values::timestamp::Timestamp;
@@ -58,7 +58,8 @@ pub(crate) fn set_name_prefix(pod: &mut Value) {
     }
 
     let owner = typed::OwnerReference(owner).name();
-    // The name of an indexed Job's Pod has its index after the owner's name. A long owner's name is cut in it.
+    // The prefix of an indexed Job's Pod includes the index, which follows the owner's name in the Pod's name. If a
+    // long owner's name was truncated there, the prefix is only the owner's name.
     let start = typed::Metadata(pod).name().rsplit_once('-').map(|(start, _)| start);
     let prefix = format!("{}-", start.filter(|start| start.starts_with(owner)).unwrap_or(owner));
     field::set(pod, &["metadata", "generateName"], prefix);
@@ -100,7 +101,8 @@ pub struct Readiness {
     pub is_available: bool,
 }
 
-/// Returns the readiness of a Pod. If it is ready but not available yet, the plan is requeued for that moment.
+/// Returns the readiness of a Pod. If it is ready but not available yet, the plan asks for another reconcile at the
+/// time when the Pod becomes available.
 #[must_use]
 pub fn readiness(plan: &mut Plan, view: &View<'_>, pod: &Object, min_ready_secs: u64, now: Timestamp) -> Readiness {
     let facts = pod.pod().filter(|facts| facts.phase == Phase::Running && view.is_ready(pod));

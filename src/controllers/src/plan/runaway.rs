@@ -5,10 +5,13 @@
 //! - A new Pod is deleted, or leaves its owner, before it has run.
 //! - The owner creates another ReplicaSet or ControllerRevision.
 //! - A StatefulSet creates a claim with owners, but no Pod. The claim is garbage at once if those owners do not exist.
-//! - A mutation undoes an update, and changes something else, so that the controller is woken again.
+//! - An admission webhook or policy undoes an update, and changes something else, so that the controller is woken
+//!   again.
 //!
 //! After a few setbacks, each one begins a [`Pause`], in which such writes are refused with the cause. The owner still deletes
 //! Pods and writes its status. The counts are in the leader's memory, so a new leader begins again.
+//!
+//! A *plan* is the transaction that one reconcile returns, and *work* is a controller with the key of an owner.
 
 use std::collections::HashMap;
 
@@ -116,7 +119,7 @@ impl Runaways {
             self.owners.remove(work);
         }
 
-        // The Pods of a rejected plan never appear.
+        // Stop watching the Pods that are not in the cache, because those of a rejected plan never appear.
         self.unwatch_pods(work, |pod| cluster.get(pod).is_none());
 
         let owner = self.owners.entry(work.clone()).or_insert_with(|| OwnerHistory::new(spec.clone()));
@@ -150,7 +153,7 @@ impl Runaways {
         let Some(owner) = self.owners.get_mut(&work) else { return };
 
         let is_released = pod.controller().is_none_or(|controller| controller.uid != owner.spec.0);
-        // A Pod of a missing node fails first, and may have a successor before it is deleted.
+        // A failed Pod on a missing node counts as lost already, because its owner may replace it before it is deleted.
         let is_stranded = pod.pod().is_some_and(|facts| facts.phase == Phase::Failed)
             && matches!(explain_deletion(cluster, pod), Cause::MissingNode(_));
 

@@ -227,7 +227,7 @@ fn affects_load_balancers(change: &Change) -> bool {
     change.versions().any(is_affected) && !stays()
 }
 
-/// Whether the new version of a Pod affects everything that the old one did.
+/// Whether the new version of a Pod causes all the work that the old version would, so that the old one can be skipped.
 fn affects_the_same(change: &Change) -> bool {
     let Some((before, after)) = change.before.as_ref().zip(change.after.as_ref()) else { return false };
     let Some((old, new)) = before.pod().zip(after.pod()) else { return false };
@@ -626,8 +626,8 @@ fn restore_defaults(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     }
 }
 
-/// Continues the deletion of a namespace when an object in it was deleted, unless Pods are left: they are all deleted
-/// first, and those of a large namespace must not be counted again for each.
+/// Continues the deletion of a namespace when an object in it was deleted, unless Pods are left. The Pods are all
+/// deleted first, and a large namespace must not count its remaining Pods again after each deleted Pod.
 fn continue_namespace_deletion(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let namespace = key.parts().namespace;
     if cluster.is_terminating(namespace)

@@ -1,4 +1,4 @@
-//! Decides which Services to reconcile after a change of a slice or of a node.
+//! Decides which Services to reconcile after a change of an EndpointSlice or of a node.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::reconcile::slices;
 use crate::view::work::Controller;
 
 pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
-    // A slice may have the labels of a Service that does not own it.
+    // Queue the Service that the slice's labels name, because that Service may not be the slice's owner.
     if let Some(slice) = &change.after
         && let Some(name) = slices::find_service(slice)
         && let Some(service) = cluster.key("", "services", slice.namespace(), name)
@@ -19,7 +19,8 @@ pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
     }
 }
 
-/// Queues the Services whose hints follow the capacity of the zones.
+/// Queues the Services whose topology hints depend on the capacity of the zones, if a node's change affects that
+/// capacity.
 pub(super) fn affected_by_capacity(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let before = change.before.as_deref().and_then(zones::describe_node);
     if before == change.after.as_deref().and_then(zones::describe_node) {

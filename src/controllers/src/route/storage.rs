@@ -56,7 +56,7 @@ pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
     let parts = change.key.parts();
     match (parts.group, parts.resource) {
         ("", "persistentvolumeclaims") => affected_by_claim(cluster, change, into),
-        // The deleted node may have had the directories of volumes.
+        // Queue all volumes, because the deleted node may have held the directories of some.
         ("", "nodes") if is_gone => {
             let volumes = cluster.resource("", "persistentvolumes", "");
             into.extend(volumes.map(|volume| (Controller::Volume, volume.key.clone())));

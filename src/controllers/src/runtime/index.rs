@@ -110,8 +110,8 @@ impl ClusterRunner for Index {
     }
 
     async fn lead(&mut self, leader: LeaderId, changes: &mut Changes) -> Result<(), RunnerError> {
-        // The counts that controllers keep between reconciles may include the effect of a plan whose outcome is
-        // unknown.
+        // Drop the counts that controllers keep between reconciles, because they may include the effect of a
+        // transaction whose outcome is unknown.
         self.cache.cluster.tallies.clear();
         Box::pin(Runner::new(self, leader).run(changes)).await
     }

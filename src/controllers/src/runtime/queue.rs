@@ -91,7 +91,8 @@ impl Queue {
     /// Returns the next work that may be done on a view at `reached`. The caller then calls [`Queue::done`],
     /// [`Queue::wrote`] or [`Queue::failed`].
     pub(super) fn pop(&mut self, now: Instant, reached: Revision) -> Option<Work> {
-        // Work that has deleted its object may never be queued again.
+        // Forget the writes that the view shows. Otherwise the entry of work that has deleted its object, and is never
+        // queued again, would stay forever.
         if self.written.len() >= WRITTEN {
             self.written.retain(|_, written| *written > reached);
         }
@@ -138,7 +139,7 @@ impl Queue {
             }
         }
 
-        // Everything is queued once after a start, so that capacity is given back.
+        // Free the memory of an empty queue, which has grown large because every key is queued once after a start.
         if self.queued.is_empty() && self.queued.capacity() > KEPT_CAPACITY {
             self.ready = VecDeque::new();
             self.queued = HashMap::new();

@@ -29,7 +29,7 @@ enum Refused {
 
 #[derive(Debug)]
 pub(super) struct Pause {
-    /// The reason of the first refusal. Later ones differ only in their numbers.
+    /// Why the first plan was refused. The messages of later refusals differ only in the numbers that they quote.
     pub(super) why: String,
     pub(super) until: Instant,
     pub(super) count: u32,

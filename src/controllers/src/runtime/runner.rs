@@ -63,7 +63,8 @@ const BUDGET_EXCEEDED: &str = "BudgetExceeded";
 /// problem in another Event.
 const REPORTING: Duration = Duration::from_secs(3_600);
 const READ_DEADLINE: Duration = Duration::from_secs(5);
-/// The last leader has probably not seen changes that are younger than this, so their work does not wait for a turn.
+/// The last leader has probably not seen changes that are younger than this, so a new runner queues their work at once.
+/// The work of older changes is queued just before the resync.
 pub(super) const UNSEEN: Duration = Duration::from_millis(250);
 
 /// The state that the runners of all clusters share.
@@ -95,7 +96,8 @@ struct Proposed {
     more: bool,
     /// Whether the plan creates large objects.
     is_large: bool,
-    /// The number of the plan's admitted objects; `None` if it was made in a pause after a refusal.
+    /// The number of the plan's new objects that have passed admission; `None` if it was made in a pause after a
+    /// refusal.
     admitted: Option<usize>,
     /// The span of the reconcile that has made the plan.
     span: Span,
@@ -371,7 +373,8 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Reconciles one key. Returns whether that can wait if it is to be done again: nothing was or is to be created.
+    /// Reconciles one key. Returns whether the next reconcile of that key may be delayed, which it may if the plan
+    /// creates nothing and leaves nothing more to do.
     fn step(&mut self, work: Work, source: &Applied) -> bool {
         let Shared { replica, heartbeats, metrics, reviewers, .. } = self.shared;
         metrics.count(work.0, Counter::Reconciles);
@@ -483,15 +486,16 @@ impl<'a> Runner<'a> {
         self.propose(work, plan, admitted);
     }
 
-    /// Reconciles the key of a refused plan again, with fewer objects or for its condition, and reports a new pause.
+    /// Handles a plan that was refused as a whole. Its key is reconciled again, either to create fewer objects or to
+    /// write the refusal into a condition of its status. If a pause begins, an Event reports it.
     fn refuse(&mut self, work: Work, admitted: Option<usize>, reason: &'static str, why: String) {
         self.shared.metrics.count(work.0, Counter::Failed);
         self.queue.done(&work);
 
-        // The end of the pause is in the queue already.
+        // If the plan was made in a pause, do nothing more: the key is already queued for the end of that pause.
         let Some(admitted) = admitted else { return };
-        // The condition is written during the pause, so the pause must not run out while the whole cluster waits for
-        // `resume_at`.
+        // Begin the pause no earlier than `resume_at`, before which nothing is reconciled. The condition is written by
+        // a reconcile during the pause, so the pause must not run out before then.
         let pause_from = self.resume_at.max(Instant::now());
         if let Some(pause) = self.refusals.refuse(&work, admitted, why, pause_from) {
             if pause.count == 1 {
@@ -694,7 +698,7 @@ fn read_settings(shared: &Shared, record: &[u8]) -> Settings {
 
 /// Sleeps until `time`. Without a time it completes at once.
 async fn sleep_until(time: Option<Instant>) {
-    // The timer would round a time that has come up to its next millisecond.
+    // Do not sleep for a time that has already come, because the timer would round it up to its next millisecond.
     if let Some(time) = time.filter(|time| *time > Instant::now()) {
         tokio::time::sleep_until(time).await;
     }

@@ -288,7 +288,8 @@ impl Brake {
         let tolerated_ms = seconds.saturating_mul(1000).saturating_sub(view.heartbeats.served_ms(since_ms, now_ms));
 
         let ready = node.node().map(|facts| facts.ready).unwrap_or_default();
-        // Admission may keep the taint on a node that is back.
+        // Evict nothing from a node that is ready again, and check later. It can still have the taint if admission has
+        // refused to remove it.
         if ready == Ready::Yes {
             return context.after_ms(POLL_MS);
         }
@@ -313,7 +314,8 @@ impl Brake {
 impl Zone {
     /// Returns how long `node` has to wait for its taint, at least.
     fn wait_ms(&self, view: &View<'_>, node: &str, ready: Ready, now_ms: u64) -> u64 {
-        // A node that says itself that it is not ready leaves no doubt.
+        // A node that itself reports that it is not ready is certainly at fault, so it does not wait if a client has
+        // requested an immediate run of the controllers.
         let has_reported = ready == Ready::No;
         if has_reported && view.urgency == Urgency::Now && self.pace != Pace::Outage {
             return 0;

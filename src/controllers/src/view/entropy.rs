@@ -1,5 +1,5 @@
 //! [`Entropy`]: the random numbers of one reconcile. The runtime seeds it, and reconcilers draw uids and name suffixes
-//! from it, so that a plan is a function of its inputs. Not for secrets.
+//! from it, so that a *plan* (the transaction that the reconcile returns) is a function of its inputs. Not for secrets.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
 //! The inputs of a reconcile. A [`View`] has the cached objects of a cluster, the leader's memory and the cluster's
 //! settings, and loads whole objects from the replica's own state. A [`ReconcileContext`] has the time and random numbers.
+//! A *plan* is the transaction that a reconcile returns.
 //!
 //! - `work.rs` lists the controllers. A controller and a key are one unit of work.
 //! - `entropy.rs` has the seeded random numbers.
@@ -124,9 +125,9 @@ pub struct Settings {
     pub placement_grace_secs: u64,
     /// Further time until other Pods are evicted from such a node, unless they have tolerations of their own.
     pub pod_toleration_secs: u64,
-    /// Address of Service `default/kubernetes`, once the record is known.
+    /// Address of Service `default/kubernetes`, once the cluster's record is known.
     pub api_address: Option<Ipv4Addr>,
-    /// The cluster's own range of cluster IPs, once the record is known.
+    /// The cluster's own range of cluster IPs, once the cluster's record is known.
     pub service_range: Option<Range>,
     /// The defaults and validation that every replica has.
     pub rules: Rules,
@@ -139,7 +140,7 @@ pub struct Settings {
     /// The epoch of the control plane: a number that changes with each restore from a backup, and is 0 before the
     /// first.
     pub epoch: u64,
-    /// How many finished Pods are kept; `None` until every replica deletes the others.
+    /// How many finished Pods are kept; `None`, for no limit, until every replica supports deleting the excess ones.
     pub finished_pods_max: Option<usize>,
 }
 
@@ -184,7 +185,7 @@ pub struct ReconcileContext {
 
 impl ReconcileContext {
     /// Returns the wall time at which to reconcile again for a timeout that has `left_ms` to run. Such a timeout stands
-    /// still while the leader has no majority, so the wait has a minimum.
+    /// still while the leader has no majority, so the wait has a minimum that prevents a busy loop.
     pub(crate) fn after_ms(&self, left_ms: u64) -> Timestamp {
         const PAUSE_MIN_MS: u64 = 100;
         Timestamp(self.now.0.saturating_add(if left_ms == 0 { 0 } else { left_ms.max(PAUSE_MIN_MS) }))

@@ -69,7 +69,7 @@ impl AccountReviews {
         self.rounds >= ROUNDS_MAX
     }
 
-    /// Whether the reconcile deletes the objects of this definition.
+    /// Whether the reconcile deletes the objects of this CustomResourceDefinition.
     pub(crate) fn empties_definition(&self, definition: &Key) -> bool {
         self.work.0 == Controller::CustomObjects && self.work.1 == *definition
     }

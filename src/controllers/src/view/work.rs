@@ -33,9 +33,10 @@ pub enum Controller {
     NamespaceDefaults,
     /// Deletion of namespaces.
     Namespace,
-    /// Names and conditions of the definitions in one API group, and the `APIServices` of their versions.
+    /// Names and conditions of the `CustomResourceDefinitions` in one API group, and the `APIServices` of their
+    /// versions.
     Definition,
-    /// Deletion of definitions and their objects.
+    /// Deletion of `CustomResourceDefinitions` and their objects.
     CustomObjects,
     /// Rules of aggregated `ClusterRoles`.
     Aggregation,

@@ -1,4 +1,5 @@
 //! A whole cluster in memory for tests: records, the view over them, and a loop that reconciles until nothing changes.
+//! A *plan* is the transaction that one reconcile returns, and its *compares* are its preconditions.
 //!
 //! `reviewer.rs` gives such a [`World`] admission webhooks.
 

@@ -98,7 +98,8 @@ impl Heartbeats {
         for (cluster, nodes) in copy.nodes {
             for (node, alive_ms, revision) in nodes {
                 let Ok(record) = table.change_node((cluster.clone(), node), alive_ms) else { continue };
-                // This replica may have seen a report that the leader had not seen yet.
+                // Keep the later time if this replica has seen a newer revision of the node's objects than the leader
+                // had.
                 record.alive_ms = if record.revision > revision { record.alive_ms.max(alive_ms) } else { alive_ms };
                 record.revision = record.revision.max(revision);
             }

@@ -1,6 +1,6 @@
 //! Decides which writes of a plan are stored: each passes [the admission chain](quilt_objects::admission::admit).
 //! A *plan* is the writes and Events that one reconcile wants to make. A *reviewer* runs admission webhooks and
-//! policies.
+//! policies. A *mutation* is a change that a webhook or a policy makes to the object of a write.
 //!
 //! A refused write is taken out of the plan, and the others stay. Writes that depend on each other, and Events that report
 //! them, form a [`Group`], which is admitted or refused as a whole.
@@ -32,8 +32,10 @@ use crate::view::{Allowance, LoadError, View};
 const RETRY_SECS: u64 = 30;
 /// The time until a retry if a webhook or a policy has refused the object. No change signals when it would be allowed.
 const REVIEW_RETRY_SECS: u64 = 5;
-/// The retries of one cluster repeat about this many refused writes a second, unless that would take longer than the maximum.
+/// The more refused writes a cluster has, the longer each waits for its retry, so that about this many are retried in a
+/// second.
 const RETRIED_PER_SEC: u64 = 50;
+/// The longest wait for a retry, however many refused writes the cluster has.
 const RETRY_SECS_MAX: u64 = 60;
 /// A plan is full after this many refused writes, or after refused objects of this size.
 const REFUSED_MAX: usize = 1_000;
@@ -242,8 +244,8 @@ impl Plan {
         Ok(None)
     }
 
-    /// Takes the writes of some objects out of the plan, because a mutation has removed their reason, and returns them. No
-    /// group may be open.
+    /// Takes the writes of the keys that `is_withdrawn` selects out of the plan, and returns them. A controller calls
+    /// this when admission has refused or changed something that these writes depend on. No group may be open.
     pub fn withdraw_writes(&mut self, is_withdrawn: impl Fn(&Key) -> bool) -> Vec<Write> {
         let mut withdrawn = Vec::new();
         for (write, stage) in self.take_writes(0) {
@@ -271,7 +273,9 @@ impl Plan {
 
     /// Admits each write that is in no group, and completes the plan for the object at `key`.
     pub(crate) fn finish_admission(&mut self, view: &View<'_>, key: &Key, now: Timestamp) -> Result<(), LoadError> {
-        // The status of such a plan would count too few objects, so no webhook is asked about it.
+        // Return early, so that no webhook is asked about the owner's status. This plan has stopped after the first new
+        // object of a resource, so that status would count too few objects. The reconcile runs again once the webhook
+        // has answered about that object.
         if self.decisions.is_starting_slowly {
             return Ok(());
         }
@@ -282,7 +286,8 @@ impl Plan {
         let quotas = std::mem::take(&mut self.decisions.quotas);
         self.writes.extend(quotas.into_iter().map(|quota| Write::Update(Arc::unwrap_or_clone(quota))));
 
-        // The next plan would lose the same writes.
+        // Admission has left no write in this plan. Do not ask for another plan at once, because the same writes would
+        // be refused or dropped again.
         if self.writes.is_empty() && (self.has_refusals() || !self.decisions.dropped.is_empty()) {
             self.more = false;
         }
@@ -365,8 +370,8 @@ impl Plan {
         }
     }
 
-    /// Decides which locks stay. Only a plan that creates objects writes an unchanged object, and such a plan writes
-    /// the objects' owner even if the owner's status is refused.
+    /// Decides which locks (writes of unchanged objects) stay in the plan: they stay only if it creates objects. Such a
+    /// plan must write the objects' owner, so if the owner's update was dropped, the owner is written back unchanged.
     fn settle_locks(&mut self, view: &View<'_>, owner: &Key) -> Result<(), LoadError> {
         let creates_objects = self.creates_objects();
         for (write, stage) in self.take_writes(0) {
@@ -405,8 +410,8 @@ impl Plan {
         }
     }
 
-    /// Makes the plan depend on the version of a namespace. A new quota rewrites its namespace, as a Pod Security label
-    /// does, so an object that was planned before either is not created after it.
+    /// Adds the precondition that the Namespace object is unchanged. Creating a quota rewrites that object, and so does
+    /// setting a Pod Security label. A plan that was admitted without the new quota or label is therefore rejected.
     fn rely_on_namespace(&mut self, view: &View<'_>, namespace: &str) {
         if !namespace.is_empty()
             && let Some(key) = view.cluster.key("", "namespaces", "", namespace)

@@ -260,7 +260,8 @@ impl Requests<'_> {
         }
         self.decisions.mutators.extend(reviews.list_mutators(kind, key.parts().name));
 
-        // A mutation changes only what its request may change.
+        // Discard the mutations outside the request's scope: a status update cannot change the spec, and another update
+        // cannot change a status that is a subresource.
         if action.subresource == "status" {
             field::keep(&mut admitted, &new, &["spec"]);
         } else if kind.subresource("status").is_some() {
@@ -315,7 +316,8 @@ impl Requests<'_> {
     ) -> Result<Vec<StoredObject>, Stop> {
         let view = self.view;
 
-        // With `Part::Whole`, the chain would choose the subresource again after the mutation.
+        // Name the subresource explicitly for an update. With `Part::Whole`, the chain would choose it again after the
+        // mutation.
         let part = match old {
             None => Part::Whole,
             Some(old) if reviews.update(kind, Part::Whole, old, value).subresource == "status" => Part::Status,

@@ -152,7 +152,8 @@ impl Invariants {
         require(unfinished <= 1, "Jobs that must not be concurrent are not", || format!("{unfinished} Jobs"))
     }
 
-    /// Counts the Pods that really serve. During an outage their conditions may say otherwise.
+    /// Checks the disruption budget. It counts the Pods whose containers really run, because during an outage their
+    /// conditions may say otherwise.
     fn budget(&mut self, state: &World, environment: &Environment) -> Result<(), Violation> {
         let ready = active(state, "guarded").filter(|pod| environment.processes.contains_key(pod.uid.as_str())).count();
         self.guarded_ready = self.guarded_ready.max(ready);

@@ -1,5 +1,5 @@
 //! [`Leader`]: the simulated controllers of one leader, from its election until it is replaced. They use the real work
-//! queue, and a cache that lags.
+//! queue, and a cache that lags. A *plan* is the transaction that one reconcile returns.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    /// Lists the state after `seen` transactions.
+    /// Creates a leader whose cache is loaded from `state`, which includes the first `seen` transactions.
     pub(super) fn new(state: &World, seen: usize) -> Self {
         Self { cache: state.listed(), seen, queue: Queue::default(), proposals: Vec::new(), start: Instant::now() }
     }

@@ -1,5 +1,5 @@
 //! A simulation of all controllers in one cluster, in virtual time. A *world* is one simulated cluster with its
-//! history, determined by a seed.
+//! history, determined by a seed. A *plan* is the transaction that one reconcile returns.
 //!
 //! The leader's watch lags, its transactions are committed late and in any order, it is paused, and it is replaced at any
 //! moment. What a former leader has proposed is still committed if its compares hold, although the product would refuse

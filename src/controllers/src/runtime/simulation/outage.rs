@@ -49,11 +49,13 @@ impl Outages {
         }
     }
 
-    /// Checks a plan when it is made on `state`. Returns how many Pods it evicts.
+    /// Checks that a plan (the result of one reconcile), just made on `state`, evicts Pods only from nodes that have
+    /// failed themselves. Returns how many Pods it evicts.
     pub(super) fn check(&self, state: &World, plan: &Plan) -> Result<u32, Violation> {
         let mut evicted = 0;
         for event in plan.events.iter().filter(|event| event.reason == "TaintManagerEviction") {
-            // A cancelled eviction has the same reason. Only the Pods of this namespace are on nodes that fail.
+            // Skip the Events of cancelled evictions, which have the same `reason`, and those of other namespaces,
+            // whose Pods are not on nodes that fail.
             if !event.message.starts_with("Marking") || event.regarding.namespace != "default" {
                 continue;
             }
