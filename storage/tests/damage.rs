@@ -95,7 +95,7 @@ struct Tally {
 }
 
 /// A flipped byte in any file of the state is harmless, detected when the directory is opened, or detected by the read
-/// that meets it. In the last case the error names the place, and the next start sets the state aside.
+/// that meets it. In the last case the error names the damaged column family, and the next start sets the state aside.
 #[test]
 fn a_flipped_byte_of_the_state_is_never_served() {
     let original = tempfile::tempdir().unwrap();
@@ -179,7 +179,8 @@ fn read_log(dir: &Path, home: Home, place: &str) -> Home {
     }
 }
 
-/// Resolves the loss of a log, and checks that the log continues after that position, also after a restart.
+/// Resolves the loss of a log as if a state up to entry 200 had been restored. Checks that the log continues with entry
+/// 201, also after a restart.
 fn resolve_loss(dir: &Path, home: Home, place: &str) {
     let at = LogPosition { index: 200, term: 1, leader: 1 };
     wait(|done| home.log.resolve_loss(at, done));
@@ -210,7 +211,7 @@ fn a_flipped_byte_of_the_log_is_repaired() {
     let mut unknown = 0;
     let mut harmless = 0;
     let mut torn = 0;
-    // First with all entries in the write-ahead log, then with most of them in a table.
+    // Round 0 has all entries in RocksDB's write-ahead log. Round 1 has most of them in a table (an `.sst` file).
     for round in 0..2 {
         if round == 1 {
             let home = open(original.path()).unwrap();
@@ -265,7 +266,7 @@ fn a_flipped_byte_of_the_log_is_repaired() {
     assert!(harmless > 5, "{tally}");
 }
 
-/// If a log has several tables, the entries after the damage are kept, whichever table is damaged.
+/// If a log has several RocksDB tables, the entries after the damage are kept, whichever table is damaged.
 #[test]
 fn entries_after_the_damage_are_kept() {
     let original = tempfile::tempdir().unwrap();
@@ -329,8 +330,9 @@ fn entries_after_the_damage_are_kept() {
     }
 }
 
-/// A damaged log is refused, and nothing changed, if both copies of the vote are damaged. With one copy it is
-/// recovered, also after a crash in the middle of the recovery.
+/// The Raft vote is stored twice: in the log's database and in the file `VOTE`. If both copies are damaged, opening the
+/// directory fails and changes nothing. If one copy is intact, the log is recovered, also after a crash in the middle
+/// of the recovery.
 #[test]
 fn a_damaged_log_without_its_vote_is_refused() {
     let original = tempfile::tempdir().unwrap();
@@ -365,7 +367,8 @@ fn a_damaged_log_without_its_vote_is_refused() {
     assert_eq!(home.log.loss(), Some(Loss::Unknown));
     drop(home);
 
-    // Leave the directory as a crash between the two renames would.
+    // A recovery builds a new log in `log.new`, renames `log` to `damaged-log`, and then renames `log.new` to `log`.
+    // Leave the directory as a crash between these two renames would.
     std::fs::rename(&log, original.path().join("log.new")).unwrap();
     let home = open(original.path()).unwrap();
     assert_eq!(home.log.loss(), Some(Loss::Unknown));
@@ -386,7 +389,8 @@ fn without_each_file(original: &Path, database: &str, mut test: impl FnMut(&Path
     for file in files(&original.join(database)) {
         let relative = file.strip_prefix(original).unwrap();
         let name = file.file_name().unwrap().to_str().unwrap().to_owned();
-        // The write-ahead log of the state is always empty.
+        // Skip files that are not essential. An empty write-ahead log is one of them, and that of the state is always
+        // empty.
         let has_writes = name.ends_with(".log") && std::fs::metadata(&file).unwrap().len() > 0;
         if !(name == "CURRENT" || name.ends_with(".sst") || name.starts_with("MANIFEST") || has_writes) {
             continue;
@@ -422,7 +426,8 @@ fn missing_files_of_the_log_are_detected() {
     let original = tempfile::tempdir().unwrap();
     create(original.path());
 
-    // Opening the log again moves its entries to a table. The next one is only in the write-ahead log.
+    // Opening the log again moves its entries to a RocksDB table. The entry that is appended afterwards is only in the
+    // write-ahead log.
     let home = open(original.path()).unwrap();
     wait(|done| home.log.truncate_after(Some(199), done));
     let again = LogRecord { index: 200, term: 1, leader: 1, payload: "entry 200 ".repeat(5).into() };

@@ -1,4 +1,7 @@
 //! Tests of whole data directories: opening them, refusing to open them, crashes, and snapshots.
+//!
+//! A data directory (`Home`) has two RocksDB databases: the Raft *log*, and the *state* that results from applying it.
+//! The rows of the state are in column *families*. A *table* is an `.sst` file of RocksDB.
 #![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod directory;
@@ -24,8 +27,8 @@ fn open(dir: &Path) -> Home {
     Home::open(dir, identity(1)).unwrap()
 }
 
-/// Writes some rows, and the row of the state machine with the matching hash. Also saves a vote, as a replica does
-/// before it applies anything.
+/// Simulates applying the entry `index`: writes some rows, and then the state machine's own row with that index and the
+/// hash of the state. Also saves a vote, as a replica does before it applies anything.
 fn apply(home: &Home, index: u64, rows: std::ops::Range<u64>) {
     wait(|done| home.log.save_vote("vote".into(), done));
 
@@ -93,7 +96,7 @@ fn send(from: &Snapshot, to: &mut SnapshotReceiver) -> u64 {
     sent
 }
 
-/// Scans continue, stop and seek as the visitor requests, and end before `to`.
+/// A scan continues, stops or seeks as its callback (the visitor) requests, and ends before the key `to`.
 #[test]
 fn scans_follow_the_visitor() {
     let dir = tempfile::tempdir().unwrap();
@@ -183,7 +186,8 @@ fn rows_from(home: &Home, from: &[u8]) -> u64 {
     rows
 }
 
-/// A crash loses what the state has not flushed, in all families as of the same entry. The log still has those entries.
+/// A crash loses what the state has not flushed: all families fall back to the same log entry. The log still has the
+/// later entries.
 #[test]
 fn a_crash_loses_only_the_unflushed_state() {
     let dir = tempfile::tempdir().unwrap();
@@ -417,7 +421,7 @@ fn invalid_snapshots_are_refused() {
     assert_eq!(applied(&follower), 3);
 }
 
-/// The next start deletes what a crash leaves of a transfer, a build or an install. The state is unchanged.
+/// The next start deletes what a crash leaves of receiving, building or installing a snapshot. The state is unchanged.
 #[test]
 fn interrupted_work_is_cleaned_up() {
     let dir = tempfile::tempdir().unwrap();
@@ -507,7 +511,7 @@ fn a_crash_during_a_transfer_is_harmless() {
     let installed = crash("installed");
     assert_eq!(restart(&crash("finished")).0, 7);
 
-    // Crash after `state/CURRENT` was switched to the new state, but before anything else.
+    // Crash after `state/CURRENT` was switched to the new state, but before the remaining steps of the install.
     std::fs::copy(installed.join("state/CURRENT"), verified.join("state/CURRENT")).unwrap();
     let unfinished = verified.join("snapshots/received.unfinished/data");
     std::fs::create_dir_all(&unfinished).unwrap();

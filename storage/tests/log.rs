@@ -1,4 +1,5 @@
-//! Tests the guarantees of `LogEngine` on both engines, and durability on the database.
+//! Tests the guarantees of `LogEngine`, the storage of the Raft log, in memory and on RocksDB, and durability on
+//! RocksDB.
 #![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 use std::path::{Path, PathBuf};
@@ -56,7 +57,7 @@ fn on_each(check: impl Fn(&dyn LogEngine)) {
     check(&open_without_tail(dir.path()));
 }
 
-/// A read returns the whole range or an error, and a limited read at least one entry.
+/// `read` returns the whole range or an error. `read_limited` returns at least one entry, however low its byte limit.
 #[test]
 fn reads_are_whole_or_an_error() {
     on_each(|log| {
@@ -110,8 +111,8 @@ fn entries_stay_consecutive() {
     });
 }
 
-/// A purge beyond the last entry empties the log, which then continues after the purged position. Needed after a
-/// snapshot was installed.
+/// A purge beyond the last entry empties the log, which then continues after the purged position. Raft needs this after
+/// it has installed a snapshot.
 #[test]
 fn purge_beyond_the_end() {
     on_each(|log| {
@@ -139,7 +140,8 @@ fn purge_beyond_the_end() {
     });
 }
 
-/// The size of the log includes appends, truncations and purges, and determines up to where it can be purged.
+/// The size of the log follows appends, truncations and purges. `purgeable` returns the last index that can be purged
+/// while the log keeps at least the given number of bytes.
 #[test]
 fn bytes_are_counted() {
     on_each(|log| {
@@ -162,7 +164,8 @@ fn bytes_are_counted() {
     });
 }
 
-/// A log has the same entries, bounds, vote, committed position and size after it was closed and opened again.
+/// A log has the same entries, purged and last positions, vote, committed position and size after it was closed and
+/// opened again.
 #[test]
 fn a_log_can_be_reopened() {
     let dir = tempfile::tempdir().unwrap();
@@ -226,7 +229,7 @@ fn a_torn_last_write_is_removed() {
     append(&log, vec![large]).unwrap();
     let end = std::fs::read(newest_file(dir.path())).unwrap().len();
 
-    // The length of the file after the failure, and the part of it that is lost.
+    // Each case has the length of the file after the power failure, and a range of its bytes that reads as zeros.
     let tears = [
         (end - 3, 0..0),
         (before + 512, 0..0),
