@@ -168,8 +168,8 @@ async fn rolled_out(bench: &Bench, replicas: i64, image: &str) -> bool {
         && new == pods.len()
 }
 
-/// A Deployment creates its Pods, stays within its bounds at every revision of a rollout, and is deleted with its
-/// ReplicaSets and Pods. Events report its work.
+/// A Deployment creates its Pods, stays within `maxSurge` and `maxUnavailable` after every transaction of a rollout,
+/// and is deleted with its ReplicaSets and Pods. Events report its work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deployment_from_creation_to_deletion() {
     let bench = Bench::start().await;
@@ -194,7 +194,7 @@ async fn a_deployment_from_creation_to_deletion() {
     let mut history = bench.replica.watch(KeyPrefix::resource("default", "", "pods").expect("valid"), start);
     let mut transactions = 0;
     while history.position() < end {
-        // After the last change the position advances without a batch.
+        // Wait only briefly and check the position again, because after the last change it advances without a batch.
         let Ok(batch) = tokio::time::timeout(Duration::from_millis(200), history.next()).await else { continue };
         let batch = batch.expect("history");
         let mut events: Vec<Arc<Event>> = batch.events;
@@ -240,8 +240,8 @@ async fn a_deployment_from_creation_to_deletion() {
     bench.end().await;
 }
 
-/// The leader answers heartbeats, and a requested run moves the slots of a failed node without waiting for the grace
-/// period. The requests have the bytes that release 0.1.0 sends.
+/// The leader answers heartbeats. When a client requests a run of the controllers, the slots (replicas) of a Workload
+/// leave a failed node without waiting for the grace period. The requests have the bytes that release 0.1.0 sends.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_requested_run_does_not_wait() {
     let bench = Bench::start().await;
@@ -267,7 +267,7 @@ async fn a_requested_run_does_not_wait() {
     let answer: Value = serde_json::from_slice(&answer).expect("json");
     assert!(answer["last"][0].as_u64().is_some_and(|last| last > 1_700_000_000), "{answer}");
 
-    // Nothing moves while no node is ready.
+    // Add a second ready node before `n1` fails, because nothing moves while no node is ready.
     bench.put(&key("", "nodes", "n2"), node()).await;
     bench
         .change(&key("", "nodes", "n1"), |node| {
@@ -522,8 +522,8 @@ async fn a_disabled_tenant_is_paused() {
     bench.end().await;
 }
 
-/// A leader that finds a cluster too large for its memory runs no controllers for it, and serves the other clusters.
-/// The alarm ends when that cluster is deleted.
+/// A leader that finds a cluster too large for its memory raises an alarm, runs no controllers for that cluster, and
+/// serves the others. The alarm ends when the large cluster is deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_does_not_fit_is_set_aside() {
     let replica = Replica::memory(ReplicaId(1)).await;
@@ -553,7 +553,8 @@ async fn a_cluster_that_does_not_fit_is_set_aside() {
     bench.end().await;
 }
 
-/// A Workload whose Pod is larger than an object may be reports that, and continues when its spec is smaller.
+/// A Workload whose Pod would exceed the size limit for objects reports that, and continues when its spec is made
+/// smaller.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plan_that_is_too_large_is_reported() {
     let bench = Bench::start().await;

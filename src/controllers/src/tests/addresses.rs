@@ -1,4 +1,4 @@
-//! Tests of IPAddresses, ServiceCIDRs, and the zones and hints of slices.
+//! Tests of IPAddresses, ServiceCIDRs, and the zones and hints of EndpointSlices.
 
 use quilt_objects::rules::system_objects::addresses::{IP_ADDRESSES, RANGE_FINALIZER, SERVICE_CIDRS};
 use quilt_proto::Key;
@@ -14,7 +14,7 @@ fn key(kind: (&str, &str), name: &str) -> Key {
     World::key(group, resource, "", name)
 }
 
-/// Stores a Service without its IPAddress, as a release without IPAddresses has done.
+/// Stores a Service without its IPAddress, as an earlier release of `quiltd` did.
 fn create_service(world: &mut World, ip: &str) -> Key {
     let holder = json!({"namespace": "default", "name": "web"});
     let mut plan = Plan::nothing();
@@ -36,7 +36,8 @@ fn missing_addresses_and_the_default_range_are_created() {
     let address = key(IP_ADDRESSES, "10.96.0.5");
     let range = key(SERVICE_CIDRS, "kubernetes");
 
-    // A new leader finds both missing in the first round, and they are deleted while it runs in the second.
+    // In the first iteration, a new leader finds the IPAddress and the ServiceCIDR missing. In the second, they were
+    // deleted while that leader was running.
     world.delete(&address);
     world.delete(&range);
     world.restart();

@@ -1,4 +1,6 @@
 //! Tests of plans of which an admission webhook refuses or changes some writes.
+//!
+//! A *plan* is the one transaction that a reconcile returns.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +24,8 @@ fn describe(question: &Question) -> String {
     format!("{} {}/{}", question.operation.word(), question.kind.plural, question.subresource)
 }
 
-/// Refuses one request, such as `UPDATE pods/status`. Returns the list of all requests, each with its account.
+/// Installs a webhook that refuses one kind of request, such as `UPDATE pods/status`. Returns the list in which the
+/// webhook records every request, with the service account of the controller that makes it.
 fn refuse(world: &mut World, refused: &'static str) -> Arc<Mutex<Vec<String>>> {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let noted = Arc::clone(&requests);
@@ -36,7 +39,7 @@ fn refuse(world: &mut World, refused: &'static str) -> Arc<Mutex<Vec<String>>> {
     requests
 }
 
-/// Changes the objects of one resource when they are created or updated.
+/// Installs a mutating webhook that applies `change` to the objects of one resource when they are created or updated.
 pub(super) fn mutate(world: &mut World, resource: &'static str, change: impl Fn(&mut Value) + Send + Sync + 'static) {
     world.review(move |_, question| {
         let has_object = question.operation != Operation::Delete && question.subresource.is_empty();
@@ -200,8 +203,9 @@ fn a_collected_pod_with_a_finalizer_gets_its_grace_period() {
     assert_eq!(world.get(&key).expect("present")["metadata"]["deletionGracePeriodSeconds"], 60);
 }
 
-/// Many deletions are refused. Once the plan has the allowed Pods, each round of questions to the webhook leaves room
-/// for only one more deletion to ask about.
+/// The webhook allows the deletion of almost as many Pods as fit into one plan, and refuses that of many others. The
+/// plan then has room for only one more write, so the webhook is asked about the protected Pods one at a time. The
+/// allowed Pods must be deleted nevertheless.
 #[test]
 fn a_long_row_of_refusals_does_not_hold_up_the_allowed_writes() {
     const PROTECTED: usize = 20;

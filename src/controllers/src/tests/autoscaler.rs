@@ -63,7 +63,7 @@ fn run(world: &mut World) {
     world.settle();
 }
 
-/// Lets 15 seconds pass, after which every Pod uses so much CPU.
+/// Lets 15 seconds pass, and reports that every Pod uses `cpu_nano` billionths of a CPU.
 fn pass(world: &mut World, cpu_nano: u64) {
     world.now = world.now.plus_secs(15);
     world.cluster_ms += 15_000;
@@ -85,7 +85,8 @@ fn replicas(world: &World, key: &Key) -> i64 {
     world.get(key).expect("present")["spec"]["replicas"].as_i64().expect("a number")
 }
 
-/// Replicas are added at once, at most twice as many, and removed when nothing has asked for them in five minutes.
+/// Scaling up happens at once; here it doubles the replicas. Scaling down happens only when no evaluation of the last
+/// five minutes has asked for more replicas.
 #[test]
 fn a_deployment_follows_its_cpu_usage() {
     let (mut world, web_key) = start(2);
@@ -199,7 +200,8 @@ fn custom_resources_are_scaled() {
     assert_eq!(world.get(&shop).expect("present")["spec"]["size"], 10);
 }
 
-/// Each type of metric is read from its path, and asks for its number of replicas. There are two replicas at first.
+/// Each type of metric is requested from its own URL path of the adapter, and leads to the expected number of replicas.
+/// There are two replicas at first.
 #[test]
 fn adapters_provide_metrics() {
     let metric = json!({"name": "rps", "selector": {"matchLabels": {"verb": "GET"}}});
@@ -310,7 +312,8 @@ fn a_failed_metric_keeps_its_place_in_the_status() {
     assert_eq!(status(&world, &key)["currentMetrics"][1]["type"], "Resource");
 }
 
-/// The condition names a metric that gets no answer, and CPU can still add replicas.
+/// If the adapter never answers, the condition `ScalingActive` reports the failed metric after a timeout, and the CPU
+/// metric can still add replicas.
 #[test]
 fn an_adapter_is_awaited_for_a_limited_time() {
     let (mut world, web_key) = start(2);
@@ -366,7 +369,8 @@ fn follow_cpu_and_queue() -> Value {
     json!({"metrics": [external, cpu], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}})
 }
 
-/// An adapter's answer describes the replicas that existed when it was requested.
+/// An adapter's answer describes the replicas that existed when it was requested, so it is ignored if the Deployment
+/// was scaled meanwhile.
 #[test]
 fn a_late_answer_counts_unless_the_target_was_scaled_meanwhile() {
     for (cpu_nano, scaled, expected) in [(SECOND / 10, 2, 4), (SECOND * 3 / 4, 3, 3)] {
@@ -378,7 +382,7 @@ fn a_late_answer_counts_unless_the_target_was_scaled_meanwhile() {
         assert_eq!(replicas(&world, &web_key), scaled);
         run(&mut world);
 
-        // An edit begins the next evaluation before the answer is old.
+        // Edit the autoscaler's spec, so that the next evaluation begins at once, while the answer is still fresh.
         adapter.answer(&["2m"]);
         world.cluster_ms += 1_000;
         world.change(&key, |autoscaler| autoscaler["spec"]["maxReplicas"] = json!(9));
@@ -399,7 +403,8 @@ fn metrics_are_requested_again_after_a_user_has_scaled_the_target() {
     world.settle();
     run(&mut world);
 
-    // This value asks for twice as many as the two replicas that there were.
+    // The answer is twice the target value, but was requested when there were two replicas. It must not double the
+    // current four.
     adapter.answer(&["2m"]);
     world.suspend(1);
     world.settle();

@@ -34,8 +34,8 @@ pub(super) fn phase(world: &World, key: &Key) -> Value {
     world.get(key).expect("present")["status"]["phase"].clone()
 }
 
-/// A claim gets its volume on the node of the first Pod that uses it, and keeps it as long as one does. The data is
-/// deleted after the claim, and the volume after the data.
+/// A claim gets its volume on the node of the first Pod that uses it, and is not removed while a Pod uses it. The claim
+/// is deleted first, then the data, and then the volume.
 #[test]
 fn a_claim_gets_a_directory_of_a_node() {
     let mut world = World::new();
@@ -69,7 +69,7 @@ fn a_claim_gets_a_directory_of_a_node() {
     world.settle();
     assert!(world.get(&claim).is_some(), "a Pod uses it");
 
-    // Pod Security does not keep the data from being deleted.
+    // Even the strictest Pod Security level does not keep the cleaner from being created.
     world.settings.pod_security_floor = quilt_objects::admission::pod_security::Level::Restricted;
     world.delete(&pod);
     world.settle();
@@ -88,7 +88,8 @@ fn a_claim_gets_a_directory_of_a_node() {
     assert!(world.all("", "pods").is_empty());
 }
 
-/// The volume is deleted with its node, and a directory is never shared between nodes.
+/// A `ReadWriteMany` claim gets no volume, because a directory is never shared between nodes. A released volume is
+/// deleted once its node is gone.
 #[test]
 fn a_volume_belongs_to_one_node() {
     let mut world = World::new();
@@ -114,7 +115,8 @@ fn a_volume_belongs_to_one_node() {
     assert!(world.all("", "persistentvolumes").is_empty());
 }
 
-/// A claim that asks for data gets no empty directory.
+/// A claim that asks for existing data, by a data source or a selector, stays pending instead of getting an empty
+/// directory.
 #[test]
 fn a_data_source_or_a_selector_is_refused() {
     let source = json!({"kind": "PersistentVolumeClaim", "name": "original"});
@@ -168,8 +170,8 @@ fn data_that_is_not_wanted_is_deleted_at_once() {
     }
 }
 
-/// A user or the agent deletes a volume whose data would still be kept, so that the deletion of its claim could be
-/// undone.
+/// The data of a deleted claim is kept for a while, so that the deletion can be undone. If a user or the agent deletes
+/// the volume during that time, an Event reports it.
 #[test]
 fn an_early_deletion_has_an_event() {
     let (mut world, volume, claim) = bound_volume();
@@ -198,8 +200,9 @@ fn the_cleaner_of_a_rescued_volume_is_taken_back() {
     }
 }
 
-/// A released volume is removed without deleting its directory if another volume has the same handle. Otherwise its
-/// cleaner Pod would wait, and delete the data as soon as the other volume is deleted, even with `Retain`.
+/// A released volume is removed without deleting its directory if another volume on the same node has the same CSI
+/// volume handle, and thus the same directory. Otherwise the cleaner of the released volume would wait, and delete the
+/// data as soon as the other volume is deleted, even if that one has the policy `Retain`.
 #[test]
 fn a_volume_leaves_its_directory_to_another_with_the_same_handle() {
     for (node, is_left) in [("n1", true), ("n2", false)] {
@@ -286,7 +289,8 @@ fn reasons(world: &World, claim: &Key) -> Vec<&'static str> {
     world.plan(Controller::Claim, claim).events.iter().map(|event| event.reason).collect()
 }
 
-/// Any scheduler can name the node. The directory grows with its claim, and a claim notices that its volume is gone.
+/// Any scheduler can choose the node, by an annotation on the claim. The capacity of the volume grows with the claim's
+/// request, and the claim becomes `Lost` when its volume is gone.
 #[test]
 fn a_directory_is_made_on_the_selected_node() {
     let mut world = World::new();
@@ -353,7 +357,7 @@ fn an_ephemeral_volume_has_a_claim_while_its_pod_exists() {
     assert!(world.get(&claim).is_none());
 }
 
-/// A volume for one node moves to another only after the kubelet has unmounted it.
+/// A `ReadWriteOnce` volume is attached to another node only after the kubelet of the first node has unmounted it.
 #[test]
 fn a_volume_is_attached_where_its_pod_is() {
     const NAME: &str = "kubernetes.io/csi/disks^h";
@@ -394,7 +398,7 @@ fn a_volume_is_attached_where_its_pod_is() {
     assert_eq!(nodes(&mut world), ["n1"]);
     assert_eq!(attached(&world), json!([{"name": NAME, "devicePath": ""}]));
 
-    // A ready node may still have the taint from an earlier outage.
+    // A ready node may still have the taint `unreachable` from an earlier outage. That must not detach the volume.
     let taint =
         json!({"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "timeAdded": "2020-01-01T00:00:00Z"});
     world.change(&first, |node| node["spec"]["taints"] = json!([taint]));

@@ -1,4 +1,5 @@
-//! Tests of claims that begin as a clone or with a backup, and of claims that ask for backups in vain.
+//! Tests of PersistentVolumeClaims whose volume starts as a clone of another or is restored from a backup, and of
+//! claims that ask for backups although their driver makes none.
 
 use quilt_objects::rules::validate::Rules;
 use quilt_proto::Key;
@@ -30,7 +31,7 @@ fn add_claim(world: &mut World, name: &str, size: &str, node: &str, source: &Val
     key
 }
 
-/// Returns the node and the source of the volume of a claim.
+/// Returns the node of a claim's volume, and the annotation that says where the volume's initial data comes from.
 fn describe_volume(world: &World, claim: &Key) -> Option<(Value, Value)> {
     let volume =
         world.get(&World::key("", "persistentvolumes", "", world.get(claim)?["spec"]["volumeName"].as_str()?))?;

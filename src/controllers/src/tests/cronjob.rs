@@ -45,7 +45,7 @@ fn end_all(world: &mut World, code: i64) {
     world.settle();
 }
 
-/// A Job is created at each time, is listed as active until it has finished, and runs its Pods.
+/// A Job is created at each scheduled time, is listed as active until it has finished, and runs its Pods.
 #[test]
 fn a_job_is_created_at_each_time() {
     let mut world = world();
@@ -95,8 +95,8 @@ fn the_concurrency_policy_decides_about_running_jobs() {
     }
 }
 
-/// If several start times were missed, only the last gets a Job, and none if that is too long ago. A suspended CronJob
-/// creates none.
+/// If several start times were missed, only the last gets a Job, and none does if the last is more than
+/// `startingDeadlineSeconds` ago. A suspended CronJob creates no Jobs.
 #[test]
 fn missed_times_are_made_up_for_once() {
     for (deadline, expected) in [(json!(null), vec![name(30)]), (json!(200), vec![]), (json!(400), vec![name(30)])] {
@@ -130,7 +130,8 @@ fn the_history_is_limited() {
     assert_eq!(world.all("", "pods").len(), 3);
 }
 
-/// A leader that was paused creates no second Job, and one whose Job was deleted does not create it again.
+/// A former leader that commits its transaction late creates no second Job for the same scheduled time. A new leader
+/// does not create a deleted Job again.
 #[test]
 fn a_time_has_one_job() {
     let mut world = world();

@@ -1,4 +1,6 @@
 //! Tests of custom objects as owners and dependents, and of their deletion with their namespace or definition.
+//!
+//! A *definition* is a CustomResourceDefinition. A *plan* is the one transaction that a reconcile returns.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -78,8 +80,9 @@ fn custom_objects_are_owners_and_dependents() {
     }
 }
 
-/// An owner whose kind or version is not served is never taken for deleted, nor is one whose kind is served only since
-/// the object exists. Once the version is served, the references of younger objects count.
+/// An object is not garbage collected for a missing owner whose kind or version is not served, nor if the object was
+/// created before the owner's kind was served. An object that was created later is collected once the version in its
+/// owner reference is served.
 #[test]
 fn owners_that_are_not_served_do_not_count_as_deleted() {
     let mut world = World::new();
@@ -159,8 +162,9 @@ fn custom_objects_are_deleted_with_their_namespace() {
     assert_eq!(world.get(&namespace), None);
 }
 
-/// Deletes a definition with many objects, one of which has a finalizer until later. Returns how many writes it took,
-/// and the keys that are left.
+/// Deletes a definition with many objects, one of which is held by a finalizer until the others are gone. The leader
+/// changes after `crash_after` transactions. Returns how many transactions the deletion took, and the keys that are
+/// left.
 fn delete_definition(crash_after: Option<usize>) -> (usize, Vec<Key>) {
     let mut world = with_widgets();
     for index in 0..450 {
@@ -261,7 +265,8 @@ fn a_restore_stops_planned_deletions() {
             None => world.delete(&deleted),
         }
         let mut plan = world.plan(controller, &reconciled);
-        // Only the first plan of a deletion reports its progress.
+        // Remove the plan's write to the deleted object itself, so that the commit cannot fail because of that write.
+        // Only the first plan of a deletion has such a write, to report progress.
         plan.writes.retain(|write| *write.key() != deleted);
         assert!(!plan.writes.is_empty(), "{controller:?}");
 

@@ -77,7 +77,8 @@ fn images(world: &World) -> Vec<String> {
     world.all("", "pods").iter().map(|(_, pod)| image(pod)).collect()
 }
 
-/// Each node that matches has one Pod, cordoned ones too. It follows changes of labels and taints, and new nodes.
+/// Each node that matches has one Pod, cordoned ones too. The DaemonSet follows changes of the nodes' labels and
+/// taints, and the deletion of a node.
 #[test]
 fn each_matching_node_has_a_pod() {
     let mut world = World::new();
@@ -205,8 +206,8 @@ fn an_ended_pod_is_replaced_after_a_pause() {
     }
 }
 
-/// Random changes of nodes and templates, with changes of the leader and plans that are committed late: a node never has two
-/// Pods that are not being deleted, or with surge never more than one for each template.
+/// Mixes random changes of nodes and templates, changes of the leader, and transactions of the controller that are
+/// committed late. No more than `maxSurge` nodes ever have several Pods that are not being deleted.
 #[test]
 fn random_histories_keep_one_pod_on_each_node() {
     for seed in 0..16_u128 {

@@ -1,4 +1,4 @@
-//! Tests of the names and conditions of definitions of custom resources.
+//! Tests of the names and conditions of CustomResourceDefinitions, here called *definitions*.
 
 use quilt_objects::rules::custom::establish::establish;
 use quilt_proto::Key;
@@ -36,7 +36,7 @@ fn message(world: &World, key: &Key, kind: &str) -> String {
     quilt_values::condition::get(&object, kind).expect("a condition")["message"].as_str().expect("text").to_owned()
 }
 
-/// Returns the key by which a group is reconciled.
+/// Returns the key under which the controller reconciles all definitions of an API group together.
 fn group_key(group: &str) -> Key {
     World::key("apiextensions.k8s.io", "customresourcedefinitions", "", group)
 }
@@ -279,7 +279,7 @@ fn groups_of_kubernetes_need_an_approval() {
     assert!(quilt_values::condition::get(&world.get(&key).expect("present"), KIND).is_none());
 }
 
-/// Schemas are not cached, and the total size of definitions in a plan is limited.
+/// The controllers' cache holds no schemas, and the total size of the definitions that one reconcile writes is limited.
 #[test]
 fn schemas_cost_no_memory_and_plans_stay_small() {
     let mut world = World::new();

@@ -157,7 +157,8 @@ fn a_rollback_reuses_the_old_set() {
     assert_eq!(first["metadata"]["annotations"]["deployment.kubernetes.io/revision-history"], "1");
 }
 
-/// An earlier release has written host ports into the template of a Deployment or of its set. That is no new template.
+/// An earlier release has filled in `hostPort` in the template of a Deployment or of its `ReplicaSet`. If the two
+/// templates differ only in that, no rollout starts.
 #[test]
 fn host_ports_of_an_earlier_release_restart_nothing() {
     let mut world = World::new();
@@ -186,8 +187,8 @@ fn host_ports_of_an_earlier_release_restart_nothing() {
     assert_eq!(world.all("apps", "replicasets").len(), 2, "another port is another template");
 }
 
-/// `kubernetes.io/change-cause` is usually set after the rollout has begun. The set of the revision gets it then, and
-/// older sets keep theirs.
+/// The annotation `kubernetes.io/change-cause` is usually set on a Deployment after the rollout has begun. It is then
+/// copied to the current `ReplicaSet`, and older sets keep their own value.
 #[test]
 fn annotations_are_copied_to_the_current_set() {
     let mut world = World::new();
@@ -258,8 +259,9 @@ fn old_sets_are_deleted_beyond_the_limit() {
     assert_eq!(revisions(&world), ["5"]);
 }
 
-/// A rollout fails its deadline after `progressDeadlineSeconds` without progress, not before, and without any other
-/// change. Each progress restarts the time, and late progress resets the condition.
+/// A rollout exceeds its deadline after `progressDeadlineSeconds` without progress, not before, and even if no object
+/// changes at that time. Any progress restarts the deadline, and progress after the deadline makes `Progressing` true
+/// again.
 #[test]
 fn a_rollout_without_progress_exceeds_its_deadline() {
     let mut world = World::new();
@@ -499,7 +501,8 @@ fn large_pods_are_created_in_parts() {
     assert_eq!(active(&world), 30);
 }
 
-/// The largest number of replicas is shared between two sets like any other.
+/// Scaling during a rollout divides the replicas between the two `ReplicaSets` in proportion, even for `i32::MAX`
+/// replicas.
 #[test]
 fn the_largest_scale_is_shared_in_proportion() {
     let mut world = World::new();
@@ -543,7 +546,8 @@ fn large_sets_are_adopted_in_several_plans_and_stay_whole() {
     }
 }
 
-/// Pods that are being deleted are counted until their node removes them. Without a grace period no node is waited for.
+/// Pods that are being deleted count as `terminatingReplicas` until their node removes them. Pods without a grace
+/// period are removed at once.
 #[test]
 fn terminating_pods_are_counted() {
     for (grace, left) in [(30, 2), (0, 0)] {

@@ -44,7 +44,8 @@ fn four_on_two_nodes() -> (World, [Key; 2]) {
     (world, nodes)
 }
 
-/// If two drains were decided on the same state and need the same disruption, the second is rejected.
+/// If the reconciles of two draining nodes read the same state and both use the last disruption that a budget allows,
+/// the transaction of the second is rejected.
 #[test]
 fn two_drains_do_not_use_the_same_disruption() {
     let (mut world, nodes) = four_on_two_nodes();
@@ -109,8 +110,8 @@ fn missing_pods_count_against_a_percentage() {
     }
 }
 
-/// Every budget that covers a Pod must allow its eviction, and one whose status is about an earlier spec allows none.
-/// Pods that are not ready are evicted without a budget.
+/// Every budget that covers a Pod must allow its eviction, and a budget whose status is about an earlier spec allows no
+/// eviction. Pods that are not ready are evicted regardless of budgets.
 #[test]
 fn evicting_a_ready_pod_needs_every_budget() {
     let (mut world, nodes) = four_on_two_nodes();

@@ -145,7 +145,7 @@ fn failures_are_retried_with_a_growing_delay() {
     }
 }
 
-/// Containers that are restarted in their Pods count against the same limit.
+/// Restarts of containers within their Pods count against `backoffLimit`, as failed Pods do.
 #[test]
 fn restarts_in_place_count_too() {
     let mut world = world();
@@ -357,8 +357,8 @@ fn a_job_has_a_deadline_and_is_cleaned_up() {
     assert!(world.all("", "pods").is_empty());
 }
 
-/// A deleted Pod is replaced after the delay of a failure, or only after its end if the Job asks for that. The removal
-/// of its node ends the Pod.
+/// A deleted Pod is replaced after the same backoff delay as a failed Pod. With `podReplacementPolicy: Failed` it is
+/// replaced only after it has ended, which here happens when its node is removed.
 #[test]
 fn a_deleted_pod_is_counted_before_it_is_gone() {
     for (policy, at_once) in [("TerminatingOrFailed", true), ("Failed", false)] {

@@ -1,5 +1,5 @@
-//! Tests of Jobs in random histories: Pods end or are deleted, admission refuses writes, leaders change, and plans of
-//! former leaders are committed late.
+//! Tests of Jobs in random histories: Pods end or are deleted, admission refuses writes, leaders change, and *plans*
+//! (the transactions that reconciles return) of former leaders are committed late.
 
 use std::collections::BTreeSet;
 

@@ -246,8 +246,8 @@ fn a_budget_counts_the_evictions_it_allows() {
     assert_eq!(counts(&world).0, 0, "without a selector it covers nothing");
 }
 
-/// Every namespace gets the service account `default` and the CA, also after their deletion, unless it is being deleted
-/// itself.
+/// Every namespace gets the service account `default` and the ConfigMap `kube-root-ca.crt`. Both are created again
+/// after their deletion, unless the namespace itself is being deleted.
 #[test]
 fn namespaces_keep_their_defaults() {
     let mut world = World::new();

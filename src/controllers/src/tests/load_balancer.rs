@@ -178,7 +178,8 @@ fn other_controllers_keep_their_addresses() {
     assert_eq!(addresses(&mut world, &next), BOTH, "the port is free again");
 }
 
-/// A placeholder address is replaced only once a node can carry the traffic.
+/// While no node can carry its traffic, a Service keeps the placeholder address that the API has given it. Once a node
+/// can, the node's address replaces the placeholder, which is released.
 #[test]
 fn an_address_of_the_pool_is_released() {
     let mut world = World::new();

@@ -1,4 +1,7 @@
 //! Tests with a planted bug: a controller that acts on a stale view. The number of Pods reveals it.
+//!
+//! A *plan* is the one transaction that a reconcile returns. Its *compares* are its preconditions: they reject the plan
+//! if the objects that it was based on have changed.
 
 use serde_json::json;
 
@@ -7,7 +10,8 @@ use crate::plan::Plan;
 use crate::view::work::Controller;
 use crate::world::World;
 
-/// The number of interleavings, each with another size and another moment.
+/// The number of scenarios. They differ in the controller, the number of replicas, and whether the Pods already run
+/// when the stale plan is committed.
 const SEEDS: u64 = 12;
 
 /// Commits a plan. Returns whether it was applied.

@@ -13,8 +13,9 @@ fn register(world: &mut World, name: &str) -> Key {
     key
 }
 
-/// Writes the condition `Ready` as the first heartbeat after a change does. The table of heartbeats is updated only
-/// afterwards, which is left out here: the object alone must suffice.
+/// Writes the condition `Ready` as an agent's first heartbeat after a change of its readiness does. A real heartbeat
+/// then also updates the leader's table of heartbeats. This function leaves that out, because the Node object alone
+/// must suffice.
 fn report(world: &mut World, node: &Key, status: &str, reason: &str) {
     let now = world.now.rfc3339();
     let ready = json!({"type": "Ready", "status": status, "reason": reason, "lastHeartbeatTime": now});
@@ -35,7 +36,8 @@ fn is(status: &str, reason: &str, taints: &[&str]) -> (String, String, Vec<Strin
     (status.into(), reason.into(), taints.iter().map(|taint| (*taint).to_owned()).collect())
 }
 
-/// No node is ready in these tests, so none gets the taint that evicts.
+/// The taints of an unreachable node. They lack `NoExecute`, because nothing is evicted while no node is ready, as in
+/// these tests.
 const UNREACHABLE: [&str; 1] = ["node.kubernetes.io/unreachable:NoSchedule"];
 
 /// A node joins when the leader has been leading for longer than the heartbeat timeout. It is not ready when it

@@ -10,7 +10,7 @@ use crate::view::work::Controller;
 use crate::world::World;
 
 /// Returns a cluster with the agents `n0` and so on, each with a Pod of its name. `grace` is the cluster's grace
-/// period.
+/// period: the seconds for which Pods stay on a node after its heartbeat timeout.
 fn cluster(nodes: usize, grace: u64) -> (World, Vec<String>) {
     let mut world = World::new();
     world.settings.placement_grace_secs = grace;
@@ -56,8 +56,8 @@ fn elect(world: &mut World) {
     world.settings = settings;
 }
 
-/// Nothing is evicted or moved while all nodes are silent, even without a grace period and on request, although they reach
-/// their timeouts and return seconds apart.
+/// Nothing is evicted or moved while all nodes are silent, even without a grace period and in a requested run. That
+/// holds although the nodes reach their heartbeat timeouts, and later return, some seconds apart.
 #[test]
 fn an_outage_evicts_nothing() {
     for (nodes, seconds) in [(1, 600), (2, 600), (2, 30), (3, 35), (7, 600)] {
@@ -81,7 +81,8 @@ fn an_outage_evicts_nothing() {
     }
 }
 
-/// A node that stays away after an outage loses its Pods after a timeout and its grace period.
+/// A node that stays silent when the others return from an outage loses its Pods after another heartbeat timeout and
+/// the grace period.
 #[test]
 fn a_node_that_does_not_return_is_emptied() {
     let (mut world, names) = cluster(2, 30);
@@ -184,7 +185,7 @@ fn downtime_counts_against_no_node() {
     }
 }
 
-/// Elects a follower that has a copy of the heartbeats.
+/// Elects a follower that has a copy of the leader's table of heartbeats.
 fn hand_over(world: &mut World) {
     let mut next = world.listed();
     next.settings = world.settings;
@@ -219,7 +220,8 @@ fn breaks_in_leadership_restart_no_clock() {
     }
 }
 
-/// When evictions are allowed again, the other nodes get a whole timeout, whoever leads.
+/// When enough nodes have returned for evictions to be allowed again, the nodes that are still silent get a whole
+/// heartbeat timeout, even if the leader changes meanwhile.
 #[test]
 fn an_election_does_not_shorten_the_time_to_return() {
     let (mut world, names) = cluster(5, 0);
@@ -233,7 +235,8 @@ fn an_election_does_not_shorten_the_time_to_return() {
     assert_eq!(evicted(&world, &names), 1);
 }
 
-/// The node may have come back during the outage, and is heard only some seconds after it.
+/// A Pod's toleration is about to end when the control plane goes down. The next leader does not evict the Pod in its
+/// first seconds, because the node may have come back meanwhile and its heartbeat may not have arrived yet.
 #[test]
 fn the_end_of_a_toleration_waits_for_the_first_heartbeats_after_an_outage() {
     let (mut world, names) = cluster(3, 60);

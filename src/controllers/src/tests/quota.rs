@@ -120,8 +120,8 @@ fn a_quota_is_never_exceeded() {
     }
 }
 
-/// A Workload that uses all of its quota can still be drained from a node, because a replacement Pod is not charged
-/// yet.
+/// A Workload that uses all of its quota can still be drained from a node, because a replacement Pod does not count
+/// against the quota while it waits to take the place of the old Pod.
 #[test]
 fn a_full_quota_keeps_no_workload_on_a_node() {
     let mut world = World::new();

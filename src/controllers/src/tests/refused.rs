@@ -1,5 +1,6 @@
 //! Tests of what controllers do after a *plan* (the transaction of one reconcile) was refused as a whole, for example
-//! for lack of room, and that no plan is too large to be accepted.
+//! for lack of storage space, and that no plan is too large to be accepted. A test sets `world.allowance` to tell the
+//! controllers that their last plan was refused, or how many objects the next may create.
 
 use quilt_proto::Key;
 use quilt_values::condition;
@@ -26,8 +27,8 @@ pub(super) fn replica_set(world: &mut World, replicas: i64) -> Key {
     key
 }
 
-/// Each owner of Pods reports why it creates none, and then writes nothing. When there is room it continues, with no
-/// more new objects per plan than the runtime then permits.
+/// After a refusal, each owner of Pods reports why it creates none, and then writes nothing. When there is room it
+/// continues, with no more new objects per plan than the allowance permits.
 #[test]
 fn owners_report_a_refusal_and_go_on() {
     let owners: [fn(&mut World) -> Key; 5] = [

@@ -104,7 +104,8 @@ fn pods_that_are_evicted_at_once_are_replaced_ever_more_slowly() {
     world.settle();
     assert_eq!(world.all("", "pods").len(), 3 * 5);
 
-    // The pauses end after 1, 3 and 7 s.
+    // The ReplicaSet now pauses before each replacement of its three Pods. Three pauses end within 10 s: after 1, 3 and
+    // 7 s.
     pass_slowly(&mut world, 10);
     assert_eq!(world.all("", "pods").len(), 3 * 8);
     assert_reported(&world, &set, "ReplicaFailure", "do not tolerate the taint \"dedicated\" of their node \"a\"");

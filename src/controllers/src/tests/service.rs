@@ -128,9 +128,9 @@ fn the_service_of_the_api_is_created_again() {
     assert!(world.get(&claim).is_some());
 }
 
-/// The Endpoints of a Service without a selector are mirrored to one slice for each type of address and list of ports. The
-/// slices follow every change, and end with the Endpoints, with the label that forbids them, or when the Service gets a
-/// selector.
+/// The Endpoints of a Service without a selector are mirrored to one slice for each type of address and list of ports.
+/// The slices follow every change. They are deleted when the Endpoints are deleted or get the label `skip-mirror`, or
+/// when the Service gets a selector.
 #[test]
 fn endpoints_of_users_are_mirrored() {
     let mut world = World::new();
@@ -408,7 +408,8 @@ fn a_pod_without_the_named_port_is_not_in_the_endpoints() {
     assert_eq!(world.all("", "endpoints")[0].1["subsets"], Value::Null);
 }
 
-/// All Pods run in the zone `east`, which has 4 CPUs.
+/// With topology-aware routing, the hints divide the endpoints among the zones in proportion to their CPUs. All Pods
+/// run in the zone `east`, which has 4 CPUs.
 #[test]
 fn zones_get_endpoints_by_their_cpu() {
     let (mut world, service) = large_service(4, "");

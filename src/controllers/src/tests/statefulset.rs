@@ -216,8 +216,8 @@ fn an_ended_pod_is_replaced() {
     }
 }
 
-/// Revisions are kept up to the limit. Going back to an earlier template gives its revision the highest number, and the
-/// data of a revision is a patch that restores its template.
+/// ControllerRevisions are kept up to `revisionHistoryLimit`. Going back to an earlier template gives its revision the
+/// highest number, and the data of a revision is a patch that restores its template.
 #[test]
 fn revisions_are_the_history_of_the_template() {
     let mut world = World::new();
@@ -246,8 +246,9 @@ fn revisions_are_the_history_of_the_template() {
     assert_eq!(revision_numbers(&world), [3, 4]);
 }
 
-/// A Pod on a silent node stays Terminating, and no other Pod takes its ordinal, until the node returns or is deleted.
-/// Neither a run with `Urgency::Now` nor the end of the grace period changes that.
+/// A Pod on a node that sends no heartbeats stays Terminating, and no other Pod takes its ordinal, until the node
+/// returns or is deleted. Neither the end of the Pod's grace period changes that, nor `Urgency::Now`, with which a
+/// client asks the controllers not to wait.
 #[test]
 fn a_pod_on_a_silent_node_keeps_its_ordinal() {
     for returns in [true, false] {
@@ -282,9 +283,9 @@ fn a_pod_on_a_silent_node_keeps_its_ordinal() {
     }
 }
 
-/// Mixes random changes, Pods that start, fail and end, changes of the leader, and plans that are committed late. At
-/// every revision the StatefulSet has created Pods for its own ordinals only, and a Pod is replaced only after its end.
-/// In the end the StatefulSet is complete and up to date.
+/// Mixes random changes, Pods that start, fail and end, changes of the leader, and transactions of the controller that
+/// are committed late. After every transaction the StatefulSet has created Pods for its own ordinals only, and a Pod is
+/// replaced only after its end. In the end the StatefulSet is complete and up to date.
 #[test]
 fn random_histories_keep_one_pod_for_each_ordinal() {
     for seed in 0..16_u128 {

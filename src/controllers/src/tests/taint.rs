@@ -79,7 +79,8 @@ fn pods_leave_when_their_toleration_ends() {
     assert_eq!(staying(&world), ["d-forever", "f-later"]);
 }
 
-/// A taint that a user sets evicts at once. The taint of a silent node evicts after the cluster's default toleration.
+/// A taint that a user sets evicts at once. The taint of a node that sends no heartbeats evicts after the cluster's
+/// default toleration time.
 #[test]
 fn pods_without_tolerations_are_evicted() {
     let mut world = World::new();
@@ -118,8 +119,9 @@ fn slots_leave_a_tainted_node() {
     assert_eq!(replacement["metadata"]["annotations"]["quilt.sh/message"], "node n1 has taint mine");
 }
 
-/// On a silent node, a Pod whose name may be used again stays until the node gets the out-of-service taint. On a node
-/// that is ready, that taint only evicts.
+/// On a node that sends no heartbeats, a deleted Pod whose owner may reuse its name, such as a StatefulSet, stays until
+/// the node gets the out-of-service taint. On a node that is ready, that taint evicts Pods but does not remove them by
+/// force.
 #[test]
 fn out_of_service_removes_pods() {
     const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";

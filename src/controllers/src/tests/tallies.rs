@@ -1,5 +1,7 @@
 //! Tests of tallies: the summaries of Pods that controllers remember between reconciles. A tally may change what a
 //! reconcile costs, but never what it writes.
+//!
+//! A *plan* is the one transaction that a reconcile returns.
 
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_test_support::Rng;
@@ -128,8 +130,8 @@ fn disturb(world: &mut World, rng: &mut Rng, set: &Key, pods: u64) {
     }
 }
 
-/// After any history, with lost plans and with changes by other writers, each controller plans the same as the
-/// controller of a new leader, which has no tallies. In the end neither plans anything.
+/// After any history, with plans that are never committed and with changes by other writers, each controller plans the
+/// same as the controller of a new leader, which has no tallies. In the end neither plans anything.
 #[test]
 fn tallies_change_no_plan() {
     for (seed, pods, rounds) in [(1, 6, 60), (2, 6, 60), (3, 12, 60), (4, 215, 25)] {
@@ -150,7 +152,8 @@ fn tallies_change_no_plan() {
                 disturb(&mut world, &mut rng, &set, pods);
             }
 
-            // With this urgency, large Endpoints are written without a pause.
+            // Set `Urgency::Now`, so that the controller writes changes to large Endpoints at once instead of batching
+            // them.
             world.urgency = Urgency::Now;
             world.pass_time(1, &[]);
             let mut fresh = world.listed();
@@ -172,7 +175,8 @@ fn tallies_change_no_plan() {
                 }
             }
 
-            // The controller skips a slice only after a reconcile has found it to be right.
+            // Reconcile the Service once more, so that the next round tests the skipping of EndpointSlices: the
+            // controller skips a slice only after a reconcile has found it to be up to date.
             world.plan(works[0].0, &works[0].1);
         }
 

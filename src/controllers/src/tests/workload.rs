@@ -1,5 +1,5 @@
-//! Tests of Workloads, their slots, and the nodes that their Pods are on. A slot is one replica of a Workload: it keeps
-//! its index and its placement id while its Pod is replaced.
+//! Tests of Workloads, their slots, and the nodes that their Pods are on. A *slot* is one replica of a Workload. It has
+//! an index and an id, called its *placement id*, and keeps both while its Pod is replaced.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -246,8 +246,9 @@ fn bind_replacement(world: &mut World, workload: &Key, node: &str) -> Option<Str
     Some(was_on)
 }
 
-/// The moves of a rebalance are made in sequence: a move begins when the Pod of the previous move runs. Each move takes
-/// a Pod from the node with the most Pods, and no slot gets another placement id.
+/// A rebalance is requested by the annotation `quilt.sh/spread`, which counts the Pods that are still to be moved. The
+/// moves are made in sequence: a move begins when the Pod of the previous move runs. Each move takes a Pod from the
+/// node with the most Pods, and no slot gets another placement id.
 #[test]
 fn requested_moves_are_made_one_after_the_other() {
     let mut world = World::new();
@@ -281,8 +282,8 @@ fn requested_moves_are_made_one_after_the_other() {
     assert_eq!(after[..2], before[..2], "the highest indexes have moved");
 }
 
-/// If the scheduler finds no node that makes a difference, the Pod stays and the other moves are dropped. A drain takes
-/// precedence over a move.
+/// If the scheduler finds no node that would spread the Pods more evenly, the Pod stays and the remaining moves of the
+/// rebalance are dropped. A drain takes precedence over a move.
 #[test]
 fn a_move_that_makes_no_difference_is_dropped() {
     let mut world = World::new();
