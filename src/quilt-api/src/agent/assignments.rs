@@ -1,8 +1,9 @@
 //! [`Assignments`]: builds the list of the Pods that a node has to run at one revision, each with its workload and its
 //! *materials* (the values that it takes from ConfigMaps and Secrets). The cost depends only on the Pods of this node.
 //!
-//! A *placement* is a Pod that is assigned to a node. The *owner* of a Pod is the object that controls it, such as a
-//! ReplicaSet.
+//! A *placement* is a Pod that is assigned to a node. Agents refer to it by its *placement id*, which is the Pod's uid
+//! or, for a Pod of a Quilt Workload, the value of an annotation. So several Pods can have the same placement id. The
+//! *owner* of a Pod is the object that controls it, such as a ReplicaSet.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -59,8 +60,8 @@ pub(super) struct BoundPod {
     stored: Bytes,
 }
 
-/// Ranks Pods that have the same placement id. A node gets only the Pod with the highest rank: a terminating Pod, or
-/// else the newest. If the ranks are equal, it gets the first Pod.
+/// Ranks Pods that have the same placement id. A node's list has only one Pod for each id, the one with the highest
+/// rank: a terminating Pod, or else the newest. Of Pods with equal ranks, the list has the one that was read first.
 pub(super) const fn rank(terminating: bool, created_at: u64) -> u64 {
     if terminating { u64::MAX } else { created_at }
 }
@@ -165,7 +166,8 @@ impl Assignments {
         let mut tag = EntityTag::default();
         document.write(r#"{"assignments":["#);
         for (index, (placement, workload, bound)) in list.iter().enumerate() {
-            // Fields are sorted, so that replicas of all releases have the same tag.
+            // The tag is a hash of JSON text. So the materials and the placement are both rendered with their JSON keys
+            // in alphabetical order (`json!` sorts them), and replicas of all releases compute the same tag.
             let materials = materials.render_for_pod(&bound.pod)?;
             let placement = json!(placement).to_string();
             let terminating = if bound.terminating { "true" } else { "false" };
@@ -306,7 +308,7 @@ impl WorkloadReader<'_> {
             None => Some(RenderedWorkload::new(&Source::foreign(owner, pod.clone()), self.cluster)),
         };
 
-        // If the owner was just deleted, the Pod will be deleted too.
+        // If the owner was just deleted, the Pod will be deleted too. Until then, list it with `null` as its workload.
         let shown = shown.unwrap_or_else(|| RenderedWorkload {
             id: owner.uid.to_owned(),
             document: Bytes::from_static(b"null"),

@@ -70,7 +70,8 @@ pub(super) fn batches(watch: EventStream) -> Batches {
     unfold(watch, |mut watch| async move { Some((watch.next().await.ok().map(|batch| batch.events), watch)) }).boxed()
 }
 
-/// Like [`batches`], for the record of the cluster itself. It yields no events, and ends when the cluster is deleted.
+/// Like [`batches`], for the record of the cluster itself. Its batches are empty, and it yields `None` when the cluster
+/// is deleted.
 pub(super) fn watch_entry(replica: &Replica, cluster: &str, from: Revision) -> Option<Batches> {
     let changes = batches(replica.watch(KeyPrefix::exact(&tenant_range("clusters", "", cluster)?), from));
     Some(changes.map(|events| events?.iter().all(|event| event.record.is_some()).then(Vec::new)).boxed())

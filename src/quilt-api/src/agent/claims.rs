@@ -134,7 +134,7 @@ pub(crate) async fn record_expansion(request: PodCall<'_>, body: &Map<String, Va
     Ok(Reply::success())
 }
 
-/// Annotates a claim with the size of its directory, in whole MiB.
+/// Annotates a claim with the size, in whole MiB, of the directory on the node that has the claim's data.
 pub(crate) async fn record_usage(request: PodCall<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
     request.authenticate().await?;
     let VolumeSize { volume, bytes } = fields::read(body)?;

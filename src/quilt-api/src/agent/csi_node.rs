@@ -92,7 +92,7 @@ fn add_drivers(node: &mut Value, drivers: &[CsiDriver], known: &[Value]) -> (Vec
             entry["allocatable"] = json!({"count": count.min(i32::MAX.into())});
         }
 
-        // These fields of a CSINode are immutable.
+        // These fields of a CSINode are immutable, so a known driver that reports other values for them is refused.
         let differs = |old: &Value| ["nodeID", "topologyKeys"].iter().any(|key| old[key] != entry[key]);
         let problem = find_problem(node, driver, &topology).or_else(|| {
             let has_changed = known.iter().any(|old| old["name"] == entry["name"] && differs(old));

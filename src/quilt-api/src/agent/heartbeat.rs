@@ -55,7 +55,8 @@ fn read_ca_digest(headers: &HeaderMap) -> Option<&str> {
     Digest::from_hex(text).map(|_| text)
 }
 
-/// Returns what became of the last request to restart, if the agent takes such requests.
+/// Returns the agent's report on the last request that it should restart. Only agents that support such requests send
+/// this header.
 fn read_restart(headers: &HeaderMap) -> Option<Value> {
     let text = headers.get(restart::HEADER)?.to_str().ok()?;
     Some(text.get(..restart::HEADER_BYTES_MAX).unwrap_or(text).into())
@@ -81,8 +82,8 @@ pub(crate) async fn heartbeat(
     let alive = |name| Beat::Confirmed(NodeName { cluster: cluster.to_owned(), node: name });
     let is_reviewed = call.attempts.may_be_reviewed(cluster);
     if is_reviewed {
-        // Notify the leader first. An admission webhook that refuses the report, or hangs, must not cost a node its
-        // Pods.
+        // Admission webhooks or policies may check the write to the Node, so notify the leader first. Otherwise a
+        // webhook that refuses the write, or hangs, would make the node look dead, and its Pods would be evicted.
         let _counted =
             agents.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
     }
@@ -157,17 +158,17 @@ pub(crate) async fn heartbeat(
         sent?;
     }
 
-    // A restricted label is refused only now, after the heartbeat has counted, so that it does not cost a node its
-    // Pods.
+    // A label that nodes may not give themselves is refused only now, after the heartbeat has counted. Otherwise the
+    // node would look dead, and its Pods would be evicted.
     match refused {
         Some(label) => Err(refuse_label(label, "the rest of the heartbeat was accepted")),
         None => Ok(Reply::success()),
     }
 }
 
-/// Keeps the taints `not-ready` and `unreachable`, for the node controller to remove. The return of a node then changes
-/// only its status. This matters because a webhook for Nodes may run on this very node, and is out of reach until it is
-/// ready.
+/// Puts the taints `not-ready` and `unreachable` of `before` back into `node`, for the node controller to remove. The
+/// heartbeat of a node that comes back then changes only the Node's status. This matters because an admission webhook
+/// for Nodes may run on this very node, and cannot be reached until the node is ready.
 fn leave_taints_to_controller(node: &mut Value, before: &Value) {
     const TAINTS: [&str; 2] = ["spec", "taints"];
     let is_absence_taint = |taint: &Value| {

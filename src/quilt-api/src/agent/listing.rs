@@ -1,6 +1,9 @@
 //! [`Listing`]: the revisions of the Pods of a node, and of the objects that they refer to. It has no contents: the
 //! agent fetches the objects whose revision has changed. To build one, only objects that have changed since the last
 //! one are parsed.
+//!
+//! Agents refer to a Pod by its *placement id*, which is the Pod's uid or, for a Pod of a Quilt Workload, the value of
+//! an annotation. So several Pods can have the same placement id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -81,7 +84,7 @@ impl Listing {
     fn build(view: &View, cluster: &str, pods: OnNode, version: PodsVersion, last: &Self) -> Result<Self, Problem> {
         let mut listing = Self { revision: view.revision(), pods: version, ..Self::default() };
 
-        // If several Pods have the same placement id, the node gets the Pod with the highest rank.
+        // If several Pods have the same placement id, the node gets only one: a terminating Pod, or else the newest.
         let mut owners = BTreeMap::new();
         let mut by_placement = BTreeMap::<String, (u64, Key, Arc<ParsedObject>, bool)>::new();
         for (key, placement) in pods {
@@ -135,7 +138,8 @@ impl Listing {
         Ok(Some(parsed))
     }
 
-    /// Computes the entity tag. The revision of a Pod covers its uid and its placement too.
+    /// Computes the entity tag. A Pod's uid and placement id are left out, since they cannot change without its
+    /// revision.
     fn compute_tag(&self) -> String {
         let mut tag = EntityTag::default();
         tag.add(self.token_key.as_bytes());

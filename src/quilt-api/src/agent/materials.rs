@@ -85,8 +85,8 @@ impl<'a> Materials<'a> {
         }
     }
 
-    /// Renders the materials of one Pod as parts of JSON text, with sorted fields. If they are too large, renders an
-    /// error instead.
+    /// Renders the materials of one Pod as parts of JSON text, with the JSON keys in alphabetical order. If the
+    /// materials are too large, renders an error instead.
     pub(super) fn render_for_pod(&mut self, pod: &StoredObject) -> Result<Vec<Bytes>, Problem> {
         let limit = self.bytes_left.clamp(SMALL_BYTES_MAX, BYTES_MAX);
         let error = match self.resolve(pod, limit)? {
@@ -94,7 +94,7 @@ impl<'a> Materials<'a> {
                 let counted = resolved.bytes;
                 let parts = self.render(pod, resolved, None)?;
 
-                // Escapes make a text up to six times as long.
+                // JSON escapes make a text up to six times as long, so the rendered size counts if it is larger.
                 let bytes = counted.max(parts.iter().map(Bytes::len).sum());
                 let is_small = bytes <= SMALL_BYTES_MAX.min(self.small_bytes_left);
                 let share = if is_small { &mut self.small_bytes_left } else { &mut self.bytes_left };
@@ -229,8 +229,8 @@ fn write_object<'a, T>(
     document.write("}");
 }
 
-/// Returns where the data of a volume is. The agents that use this route name a directory after its volume, not after
-/// its handle.
+/// Returns where the data of a volume is. For a directory on a node, this gives the name of the PersistentVolume and
+/// not its `volumeHandle`, because the agents that ask for materials name the directory after the volume.
 fn locate(volume: BoundVolume) -> ClaimLocation {
     match volume.location {
         Location::Directory { node, .. } => ClaimLocation { path: None, volume: Some(volume.name), node: Some(node) },

@@ -27,7 +27,7 @@ use crate::request::removed_node::identify_control_plane;
 use crate::response::refuse::{self, clip};
 use crate::response::reply::{Document, Reply, is_known};
 
-/// No further object is added to a response of this size.
+/// No further object is added to a response once it has this many bytes.
 const RESPONSE_BYTES: usize = 4 << 20;
 
 /// Authenticates the agent. Returns the key of its Node, a linearizable view, and the node's listing in that view.

@@ -1,7 +1,7 @@
 //! `GET .../peers`: the other nodes of the cluster, with their addresses and subnets.
 //!
-//! Every agent asks for them every few seconds, so an unchanged list must not cost more in a large cluster: an index
-//! has the entries of all nodes and their common tag.
+//! Every agent asks for them every few seconds, so an unchanged list must not cost more in a large cluster. So an index
+//! in memory has an entry for each node, and a sum of their hashes from which the entity tag is computed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;

@@ -85,7 +85,8 @@ impl RegistrationBody {
             },
             "spec": {
                 "podCIDR": pod_cidr.to_string(), "podCIDRs": [pod_cidr.to_string()],
-                // The node controller would add this taint at once, with a write of its own.
+                // The Node begins with this taint, since the node controller would otherwise add it at once in another
+                // write.
                 "taints": [{"key": well_known::TAINT_NOT_READY, "effect": "NoSchedule", "timeAdded": now}],
             },
             "status": {
@@ -159,7 +160,7 @@ impl Registration {
         self.call.replica()
     }
 
-    /// Plans the registration with this subnet. The answer is the body of the reply.
+    /// Builds the transaction that registers the node with the subnet of this number, and the body of the reply.
     pub(super) fn plan(&self, view: &View, cluster: &str, subnet: u64) -> Result<WritePlan<Registered>, Problem> {
         let call = self.call.call();
         if let Some(request) = &call.idempotency {
@@ -193,7 +194,7 @@ fn plan(
         if node.is_some_and(|node| node.uid() == field::text_or_empty(held, &["node_id"]) && !node.is_terminating()) {
             return Err(taken());
         }
-        // The Node was deleted without this record, so the name is free.
+        // The Node was deleted, but the record that reserves its name was left behind. So the name is free.
         compares.push(Compare::at(&name_key, *revision));
     } else {
         compares.push(Compare::absent(&name_key));

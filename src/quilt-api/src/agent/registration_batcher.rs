@@ -24,8 +24,9 @@ use tokio::time::Instant;
 use super::register::Registration;
 use crate::response::refuse;
 
-/// After a transaction, the next one waits this many times as long as that took, and collects registrations meanwhile.
-/// Otherwise the transactions of the leader, which are the fastest, would always come before those of other replicas.
+/// After a transaction, the next one waits this many times as long as the first took, and collects registrations
+/// meanwhile. Otherwise the transactions that the leader itself builds, which commit fastest, would always win against
+/// the conflicting transactions of other replicas.
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The maximum number of registrations in one transaction.

@@ -80,7 +80,8 @@ pub(crate) async fn report(
         .await?;
 
     if written.answer == AfterEnd::Delete {
-        // The Pod has finalizers, whose controllers may need its final status. It is removed with the last finalizer.
+        // The Pod has finalizers, whose controllers may need its final status. So the status was written first, and the
+        // Pod is deleted only now. It disappears with its last finalizer.
         call.write_plain(|view| {
             let agent = call.agent(view, cluster, node)?;
             let BoundPod { pod, .. } = find_pod(view, &agent)?;

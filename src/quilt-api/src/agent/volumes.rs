@@ -113,8 +113,8 @@ fn check_original(view: &View, clone: &StoredObject, source: &VolumeSource) -> R
 /// Deletes the volume if its data is still to be deleted. From then on it cannot be bound, and its finalizer keeps it until
 /// the directory is gone.
 pub(crate) async fn begin_deletion(call: &Call<'_>, cluster: &str, node: &str, name: &str) -> Result<Reply, Problem> {
-    // The data must stay if another volume has the same handle. No precondition of the write can detect a new such
-    // volume, so this linearizable read makes sure that the replica has seen all volumes.
+    // The data must stay if another volume has the same handle. No precondition of the write can detect that such a
+    // volume was just created, so this linearizable read makes sure that the replica has seen all volumes.
     call.read(|view| call.agent(view, cluster, node).map(drop)).await?;
     let epoch = call.replica().status().epoch;
 

@@ -1,9 +1,9 @@
 //! [`Account`]: the size of a tenant's volume backups, and whether its *budget* (the limit on that size) has room for
 //! another file.
 //!
-//! A replica adds a file to the account before the file appears in the bucket. Only a measurement of the bucket and the
-//! deletion of a restic lock lower the account. To make room, restic has to write files first, so pruning may exceed
-//! the budget by a *reserve*.
+//! Nodes make the backups with restic, into an S3 bucket. A replica adds a file to the account before the file appears
+//! in the bucket. Only a measurement of the bucket and the deletion of a restic lock file lower the account. To prune
+//! old backups, restic has to write files first, so pruning may exceed the budget by a *reserve*.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -262,9 +262,10 @@ pub(super) async fn measure(
         measured += bytes;
     }
 
-    // If an earlier epoch (this control plane before a restore) has had the tenant, a budget applied there already. The
-    // restored state lacks the files that were counted there after the backup of the state. They must not be mistaken
-    // for files from before budgets existed, which can exempt a tenant from its limit.
+    // If an earlier epoch (this control plane before a restore) has had the tenant, a budget applied there already, so
+    // the tenant gets no exemption below. The restored account lacks the files that were added after the control plane
+    // was backed up. They must not be mistaken for files from before budgets existed, which can exempt a tenant from
+    // its limit.
     let had_budget = notes::list_epochs(store, tenant).await?.iter().any(|other| *other < epoch);
     let plan = |view: &View| {
         let account = Account::read(view, tenant)?;

@@ -1,5 +1,6 @@
-//! The *catalog*: the time, size and consistency of each volume backup (a *snapshot*, in restic's terms). It is in the
-//! bucket, so it outlives the state and moves with the repositories.
+//! The *catalog*: the time, size and consistency of each volume backup (a *snapshot*, in restic's terms). Each
+//! PersistentVolumeClaim has a restic *repository* in an S3 bucket. The catalog is stored there too, so it outlives the
+//! replicated state and moves with the repositories.
 //!
 //! An [`Entry`] is encoded in the path of an empty file, so one listing of a directory describes all backups of a
 //! claim.
@@ -95,7 +96,7 @@ pub(super) async fn read_check(store: &dyn BackupStore, repository: &str) -> Res
     Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())
 }
 
-/// Returns what the last verification says about a backup, and when that began, in Unix seconds.
+/// Returns what the last verification says about a backup, and when that verification began, in Unix seconds.
 pub(super) fn judge_backup(check: &RepositoryCheck, id: &str, taken_at_ms: u64) -> (Integrity, Option<u64>) {
     let verified_at = check.verified_at_ms.filter(|at_ms| *at_ms >= taken_at_ms).map(|at_ms| at_ms / 1_000);
 

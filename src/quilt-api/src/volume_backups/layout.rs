@@ -1,5 +1,6 @@
-//! The paths of volume backups in the bucket. A `DIRECTORY` is `NAMESPACE` or `NAMESPACE_UID`. The *epoch* of a control
-//! plane changes with each restore.
+//! The paths of volume backups in the S3 bucket. Each PersistentVolumeClaim has a restic *repository* there. A
+//! `DIRECTORY` is `NAMESPACE` or `NAMESPACE_UID`. The *epoch* of a control plane changes with each restore. The
+//! *catalog* records the time, size and consistency of each backup.
 //!
 //! ```text
 //! CLUSTER/NAMESPACE/.owner                 lines `UID EPOCH`: the first namespace with this name that had backups
@@ -7,8 +8,7 @@
 //! CLUSTER/NAMESPACE/CLAIM/FILE             a repository of that namespace
 //! CLUSTER/NAMESPACE_UID/CLAIM/FILE         a repository of a later namespace with the same name
 //! CLUSTER/DIRECTORY/CLAIM/trash/DAY/FILE   a file that a node has deleted, by the day since 1970
-//! CLUSTER/DIRECTORY/CLAIM/catalog/ID/...   the entry of a backup in the catalog; it moves to the trash with its
-//! snapshot
+//! CLUSTER/DIRECTORY/CLAIM/catalog/ID/...   a backup's entry in the catalog; moves to the trash with the backup
 //! CLUSTER/DIRECTORY/CLAIM/check            what the node has last found out about the repository
 //! .tenants/TENANT/EPOCH                    the last day on which a control plane in this epoch had the tenant
 //! .tenants/TENANT/inactive                 the last day on which the tenant was disabled or deleted in any epoch

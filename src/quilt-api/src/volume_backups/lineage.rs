@@ -1,6 +1,7 @@
-//! [`Lineage`]: the epochs that this state has been in. The *epoch* of a control plane changes with each restore, and a
-//! restored state has the epochs of its backup. So any other epoch in the bucket is a copy of this control plane, or a
-//! branch that a restore has left behind.
+//! [`Lineage`]: the epochs that the replicated state has been in. The *epoch* of a control plane changes with each
+//! restore, and a restored state has the epochs of its backup. Each volume backup in the S3 bucket records the epoch
+//! that made it. Any epoch there that is not in the lineage is a copy of this control plane, or a branch that a restore
+//! has left behind.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use quilt_raft::View;
 use super::catalog::Snapshots;
 use crate::response::refuse;
 
-/// The name of the stored setting. It lacks the epoch 0, with which every control plane begins.
+/// The name of the stored setting that lists the epochs. The list lacks the epoch 0, with which every control plane
+/// begins.
 const EPOCHS: &str = "backupepochs";
 const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -37,7 +39,7 @@ impl Lineage {
         changed.map(drop).map_err(|error| Problem::unavailable(error.to_string()))
     }
 
-    /// Returns the IDs of the backups of all other epochs.
+    /// Returns the IDs of the backups that were made in epochs outside this lineage.
     pub(super) fn find_backups_of_copies(&self, snapshots: &Snapshots) -> Vec<String> {
         let is_of_copy = |epoch: u64| !self.0.contains(&epoch);
         let found = snapshots.iter().filter(|(_, it)| it.entry.as_ref().is_some_and(|entry| is_of_copy(entry.epoch)));

@@ -88,7 +88,8 @@ impl BackupState {
 pub struct StoreKeys {
     /// The common prefix of all repositories, in restic's notation.
     pub location: String,
-    /// The secret from which passwords and grants are derived. It never changes.
+    /// The secret from which the passwords of repositories and the signatures that permit reading them are derived. It
+    /// never changes.
     pub secret: Vec<u8>,
     /// Whether this control plane only restores from the bucket.
     pub is_read_only: bool,
@@ -111,8 +112,9 @@ impl StoreKeys {
         hex::encode(hmac::sign(&self.key(), format!("password {cluster}").as_bytes()))
     }
 
-    /// Returns a *grant*: a signature that lets the cluster `reader` read a repository. The name of the repository's
-    /// directory is appended, unless it is the plain name of the namespace.
+    /// Returns a *grant*: a signature that lets the cluster `reader` read a repository. A repository is in a directory
+    /// of the bucket that is named `NAMESPACE` or `NAMESPACE_UID`. In the second case, that name is appended to the
+    /// signature.
     fn derive_grant(&self, repository: &SelectedRepository, reader: &str) -> String {
         let SelectedRepository { path, directory, .. } = repository;
         let signature = hex::encode(hmac::sign(&self.key(), format!("grant {path} {reader}").as_bytes()));

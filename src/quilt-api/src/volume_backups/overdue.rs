@@ -146,7 +146,8 @@ impl ClusterSurvey {
         if let (Some(classes), Some(claims), Some(volumes)) = (classes, claims, volumes)
             && classes.is_empty()
         {
-            // A volume that is deleted no longer names its claim.
+            // Also read the watched claims whose volume has changed, because a deleted volume no longer names its
+            // claim.
             let affected = self.claims.iter().filter(|(_, claim)| volumes.contains(&claim.volume));
             keys.extend(affected.map(|(key, _)| key.clone()));
             keys.extend(claims);

@@ -1,5 +1,6 @@
-//! [`Owners`]: decides which namespace owns the directory `CLUSTER/NAME` in the bucket. A namespace can be deleted and
-//! created again with the same name. Only the first one owns that directory, and later ones get `NAME_UID`.
+//! [`Owners`]: decides which namespace owns the directory `CLUSTER/NAME` in the S3 bucket of volume backups. The
+//! directory has a restic *repository* for each PersistentVolumeClaim. A namespace can be deleted and created again
+//! with the same name. Only the first one owns that directory, and later ones get `NAME_UID`.
 //!
 //! The leader can *presume* an owner for a directory from the namespaces in its state. The state of a restored control
 //! plane may be out of date, so a presumed owner is valid only in that control plane's *epoch* (the time between two

@@ -1,5 +1,8 @@
 //! [`Policy`]: the backups that the annotations of a PersistentVolumeClaim and its StorageClass ask for, and which task
 //! is due when.
+//!
+//! A *task* is work that a node does with restic for one volume: it takes a backup, or verifies or prunes the claim's
+//! *repository*, where restic keeps the backups. *Maintenance* is a verification followed by pruning.
 
 use quilt_api_types::volume_backups::{BackupTask, Outcome, REQUEST, Retention, Verb, VolumeStatus};
 use quilt_kube_api::store::StoredObject;
@@ -17,7 +20,7 @@ const EVERY_SECS_MIN: u64 = 10;
 const RETRY_SECS: u64 = 300;
 const MAINTENANCE_RETRY_SECS: u64 = 3_600;
 const DAY_SECS: u64 = 86_400;
-/// A verification reads all data within this many days.
+/// The daily verification reads one of this many parts of a repository, so all data is read within this many days.
 const PARTS: u64 = 7;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -100,7 +103,8 @@ impl Policy {
         let backup_at = match &status.backup {
             // A new error in the annotations is reported at once.
             last if self.error.is_some() && last.as_ref().map(|last| &last.message) != self.error.as_ref() => 0,
-            // The next backup repairs the repository, and reads all of it for that.
+            // After damage was found, the next backup is due within an hour. It repairs the repository, and reads all
+            // of it for that.
             Some(Outcome { at, .. }) if status.is_damaged => after(*at, every.min(MAINTENANCE_RETRY_SECS)),
             Some(Outcome { at, is_failed: false, .. }) => after(*at, every),
             Some(Outcome { at, .. }) => after(*at, every.min(RETRY_SECS)),

@@ -1,6 +1,8 @@
-//! `POST /api/clusters/{c}/volume-backups/undelete` and `.../erase`: an owner brings back backups from the *trash*,
-//! where deleted files stay for a week, or removes backups for good. A request that is interrupted continues when it is
-//! repeated.
+//! `POST /api/clusters/{c}/volume-backups/undelete` and `.../erase`: a user with the role `Owner` brings back backups
+//! from the *trash*, where deleted files stay for a week, or removes backups for good. A request that is interrupted
+//! continues when it is repeated.
+//!
+//! The backups of each PersistentVolumeClaim are in a restic *repository* in an S3 bucket.
 
 use futures::stream::BoxStream;
 use futures::{TryFutureExt, TryStreamExt, future};
@@ -68,7 +70,8 @@ pub(crate) async fn undelete(
     if let Some(tenant) = &access.tenant
         && total.files > 0
     {
-        // A measurement that is under way may have missed the files.
+        // Add the files to the recorded size of the tenant's backups before measuring the bucket again, because a
+        // concurrent measurement may have missed them.
         account::adjust(call.api, tenant, total.counted_bytes).await?;
         account::measure(call.api, store, tenant, backups.epoch, call.replica().wall_ms()).await?;
     }
@@ -89,7 +92,7 @@ async fn undelete_file(
         store.copy(path.clone(), original).await?;
     }
 
-    // A recent copy stays: a node's request may have just made it, and be about to delete the original.
+    // A recent copy stays in the trash: a node's request may have just made it, and be about to delete the original.
     if Day::from_trash_path(trash).is_some_and(|day| day.is_closed(today)) {
         store.delete(path).await?;
     }
@@ -131,7 +134,8 @@ pub(crate) async fn erase(
         directories.extend(rest);
     }
 
-    // The files that name the owners of directories are needed for as long as the cluster can have namespaces.
+    // The cluster's directory has files that record which namespace owns each subdirectory. They are needed for as long
+    // as the cluster can have namespaces, so the whole directory is erased only after that.
     let is_stored = match &access.tenant {
         Some(tenant) => backup_records::is_cluster_stored(&call.replica().own_view(), tenant, cluster)?,
         None => false,

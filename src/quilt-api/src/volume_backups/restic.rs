@@ -2,8 +2,9 @@
 //! passes the files on to the bucket. Two extra files are the repository's `password`, and `check`, the result of its
 //! last verification.
 //!
-//! A node writes only the repository of a claim that it keeps and that asks for backups. It reads another repository
-//! only while a new directory waits to be filled from it.
+//! Each PersistentVolumeClaim has a restic *repository* for its backups, in an S3 bucket. A node writes only the
+//! repository of a claim whose data it keeps and that asks for backups. It reads another repository only while the
+//! directory of a new volume waits to be filled from it.
 //!
 //! A *grant* is a signature that lets a cluster read a repository. The *catalog* records the time, size and consistency
 //! of each backup. Deleted files stay in the *trash* for a week.
@@ -248,8 +249,8 @@ impl FileRequest {
         Owners::read(&*self.store, &self.target.cluster, &self.target.namespace.name, self.epoch).await
     }
 
-    /// Like [`FileRequest::locate_repository`], and confirms the owner of the directory. A directory without an owner
-    /// goes to this namespace.
+    /// Like [`FileRequest::locate_repository`], and records in the bucket which namespace owns the directory
+    /// `CLUSTER/NAMESPACE`, since namespaces can reuse a name. A directory without an owner goes to this namespace.
     async fn prepare_repository(&self) -> Result<String, Problem> {
         let namespace = &self.target.namespace;
         let owners = self.read_owners().await?;
@@ -278,7 +279,8 @@ impl FileRequest {
         let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
         let path = self.locate_file().await?;
         let found = match self.store.read(path.clone(), range.clone()).await {
-            // The file was truncated. restic would take the store's error for an outage, and repeat the request for minutes.
+            // The range begins beyond the end of the file, so the file was truncated. Answer 404, because restic would
+            // take the store's error for an outage, and repeat the request for minutes.
             Err(_) if self.ends_before(path, range).await => None,
             read => read?,
         };
@@ -325,7 +327,8 @@ impl FileRequest {
         let repository = self.locate_repository().await?;
         let mut files = self.store.list(format!("{repository}/{}", self.kind()));
 
-        // Up to here a failure of the bucket can be an error with its cause. A later one leaves the JSON incomplete.
+        // Read the first file before responding, so that a failure of the bucket becomes an error response with its
+        // cause. A later failure can only leave the JSON incomplete.
         let chunks = match files.try_next().await? {
             Some(first) => render_list(&first, files),
             None => stream::iter([Ok("[]".into())]).boxed(),
@@ -452,14 +455,15 @@ impl FileRequest {
             _ => {}
         }
 
-        // restic repeats a request whose answer was lost.
+        // Deleting a missing file succeeds, because restic repeats a request whose answer was lost.
         if self.store.measure(path.clone()).await?.is_none() {
             return Ok(());
         }
         let Day(today) = Day::from_wall_ms(self.api.replica.wall_ms());
         let trash = format!("{repository}/{TRASH}/{today}");
 
-        // The entries are copied first and deleted last, so that a snapshot is never without its entry.
+        // The catalog entries are copied to the trash first and deleted last, so that a snapshot is never without its
+        // entry.
         let entries = self.list_entries(&repository).await?;
         for entry in &entries {
             self.store.copy(entry.path.clone(), entry.path.replacen(&repository, &trash, 1)).await?;

@@ -1,5 +1,8 @@
 //! Authorizes a user for the volume backups of a cluster, and finds the repositories that the request's [`Selection`]
 //! of a namespace and a claim names.
+//!
+//! Each PersistentVolumeClaim has a restic *repository* at `CLUSTER/DIRECTORY/CLAIM` in an S3 bucket. Namespaces that
+//! have had the same name, one after another, have different directories.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +26,7 @@ pub(super) struct Access {
     pub(super) holder: Holder,
     /// The tenant of the cluster. For an operator it is `None` if the cluster has no record of backups.
     pub(super) tenant: Option<String>,
-    /// The tenant's deleted clusters with backups, as far as the key may see them.
+    /// The tenant's deleted clusters with backups, as far as the caller's API key may see them.
     pub(super) deleted_clusters: Vec<String>,
 }
 

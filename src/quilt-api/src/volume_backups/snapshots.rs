@@ -1,8 +1,9 @@
 //! [`SnapshotReader`]: decrypts restic's own snapshot files, to learn the time and the volume of a backup that has no
 //! entry in the catalog, where the control plane normally records these facts.
 //!
-//! The password opens a key file with scrypt, and the key file has the key of all other files. No MAC is checked: the
-//! node that has written the files knows the keys anyway, and a wrong key gives no JSON.
+//! The password of a restic *repository* (the backups of one PersistentVolumeClaim) opens a key file with scrypt, and
+//! the key file has the key of all other files. No MAC is checked: the node that has written the files knows the keys
+//! anyway, and a wrong key gives no JSON.
 
 use std::io::Read;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! [`BackupStore`]: the interface through which the backups of volumes use the S3 bucket. The server implements it.
+//!
+//! Nodes make the backups with restic. Each PersistentVolumeClaim has a restic *repository*: a directory in the bucket
+//! with all backups of that claim.
 
 use std::ops::Range;
 
@@ -13,7 +16,8 @@ use super::StoreKeys;
 pub type StoreAnswer<'a, T> = BoxFuture<'a, Result<T, Problem>>;
 pub type StoreItems<T> = BoxStream<'static, Result<T, Problem>>;
 
-/// The files of all repositories. A path is relative to their common prefix. No call waits for another one.
+/// Access to the files of all repositories. Paths are relative to the prefix in the bucket under which all repositories
+/// are stored. Calls run concurrently: none waits for another one.
 pub trait BackupStore: Send + Sync {
     /// Returns the location and the secret of the bucket. Fails with 409 if no bucket is set.
     fn open(&self) -> StoreAnswer<'_, StoreKeys>;
@@ -30,7 +34,8 @@ pub trait BackupStore: Send + Sync {
     fn list(&self, directory: String) -> StoreItems<StoredFile>;
     /// Lists the names of the directories in `parent`.
     fn list_directories(&self, parent: String) -> StoreAnswer<'_, Vec<String>>;
-    /// Counts the end of a task, for the metrics.
+    /// Counts, for the metrics, that a node has finished a piece of work on a volume's backups. `verb` is the kind of
+    /// work, such as taking or verifying a backup, and `result` says whether it succeeded or failed.
     fn count(&self, verb: &'static str, result: &'static str);
 }
 

@@ -1,9 +1,9 @@
 //! The leader's hourly maintenance of the volume backups in the bucket. [`SweepJob`] lists its four jobs. The *epoch*
 //! of a control plane changes with each restore, and other epochs may use the same bucket.
 //!
-//! A *round* is one run of a job, and does a limited amount of work for each tenant. The *trash* of a restic repository
-//! has its deleted files, which can be undeleted for a week. The *owner* of a directory in the bucket is the namespace
-//! whose backups it has.
+//! A *round* is one run of a job, and does a limited amount of work for each tenant. Each PersistentVolumeClaim has a
+//! restic *repository* in the bucket. Its *trash* has its deleted files, which can be undeleted for a week. The *owner*
+//! of a directory in the bucket is the namespace whose backups it has.
 //!
 //! Each step can be repeated, and the record of a cluster's or a tenant's backups is deleted from the replicated state
 //! only after their files. So a bucket that is down only delays the work.
@@ -134,8 +134,8 @@ impl Sweep<'_> {
             *schedule = SweepSchedule { began_at_ms: Some(self.now_ms), ..SweepSchedule::default() };
         }
 
-        // Each job records the clusters itself. Otherwise it could finish a tenant for this hour before all its
-        // clusters are recorded.
+        // Each job itself records in the replicated state which clusters have backups in the bucket. Otherwise it could
+        // finish a tenant for this hour before all the tenant's clusters are recorded.
         let lacks_clusters = job != SweepJob::Purge && !schedule.has_recorded_clusters;
         let mut outcome = Ok(());
         if lacks_clusters && !self.must_wait(schedule.recording_failed_at_ms) {
@@ -320,8 +320,8 @@ impl Sweep<'_> {
 
     /// Gives each directory of release 0.4.0 to the namespace that has its name now, for this epoch.
     ///
-    /// Until then, a new namespace with that name would get the directory. So a directory that fails does not keep the
-    /// others waiting.
+    /// Until that is recorded, a new namespace with that name would get the directory. So a failure with one directory
+    /// does not keep the other directories waiting.
     async fn presume_earlier_owners(self, tenant: &str) -> Result<SweepProgress, Problem> {
         let mut directories = self.list_plain_directories(tenant).await?;
         self.rotate(&mut directories);

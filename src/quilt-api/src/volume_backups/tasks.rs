@@ -1,6 +1,6 @@
-//! `GET .../backup-tasks` and `POST .../volumes/{v}/report`: a node waits until a backup or other work on one of its
-//! volumes is due, and reports on that work. Reports are kept on the PersistentVolume, and the end of a task is an
-//! Event of the claim.
+//! `GET .../backup-tasks` and `POST .../volumes/{v}/report`: a node waits until a task for one of its volumes is due,
+//! and reports on it. A *task* takes a backup with restic, verifies or prunes the backups, or fills a new volume.
+//! Reports are kept on the PersistentVolume, and the end of a task is an Event of the claim.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -76,8 +76,9 @@ fn plan_tasks(view: &View, agent: Agent, names: &[&str], now_ms: u64) -> Result<
 
         let status = VolumeStatus::read(&volume.value);
         if let Some((at, task)) = read_policy(view, &claim)?.plan(&status, volume.created_at(), now_ms / 1_000) {
-            // A claim is created again whenever it gets another volume. So if it has no backup since its creation,
-            // locks may be from its former volume.
+            // A claim is created again whenever it gets another volume. So if the claim has no backup since its
+            // creation, restic locks on its backups may be left from its former volume, and the node is told to clear
+            // them.
             let clears_locks = status.backed_up_at.is_none_or(|backed_up_at| backed_up_at <= claim.created_at());
             let volume = (*name).to_owned();
             tasks.push((
@@ -266,7 +267,8 @@ fn note_findings(
     consistency: Consistency,
     is_damaged: Option<bool>,
 ) {
-    // A backup whose preparing command was skipped does not count, because it may contain a database dump of any age.
+    // A user can configure a command that runs before each backup, such as a database dump. If that command was
+    // skipped, the backup does not count, because it may contain a dump of any age.
     if verb == Verb::Take && !outcome.is_failed && consistency != Consistency::CommandSkipped {
         status.backed_up_at = Some(outcome.at);
     }

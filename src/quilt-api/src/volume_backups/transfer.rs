@@ -1,9 +1,12 @@
 //! Streams the files of volume backups between nodes and the bucket. Two *pools*, which are budgets of memory that
 //! tenants share, limit the buffers.
 //!
-//! An upload takes from [`BACKUP_UPLOADS`] as its bytes arrive, and never waits for that pool. If it gets no more, it
-//! waits once for all that it can need from [`BACKUP_TRANSFERS`]. A holder of that second pool waits for no pool, so
-//! uploads cannot deadlock.
+//! An upload takes memory from [`BACKUP_UPLOADS`] as its bytes arrive, and never waits for that pool. If it gets no
+//! more, it waits once for all that it can need from [`BACKUP_TRANSFERS`]. A request that has memory from that second
+//! pool waits for no pool, so uploads cannot deadlock.
+//!
+//! A `Claim` is memory that is taken from a pool until the claim is dropped. *Room* is a claim for one request to the
+//! S3 bucket. A *step* of an upload is the arrival of `STEP_BYTES`.
 
 use std::io;
 use std::sync::Arc;

@@ -40,7 +40,7 @@ pub(crate) struct Network {
     pods: HashMap<String, NodePods>,
     /// The zone of each node that has one, by node name.
     zones: HashMap<String, String>,
-    /// The field `dns` of the document, and its hash.
+    /// The field `dns` of the JSON document that answers a poll, and the hash of that field.
     dns: Option<(String, u128)>,
     /// Signals a change that concerns all nodes: of nodes, Services or DNS settings.
     changed: watch::Sender<()>,

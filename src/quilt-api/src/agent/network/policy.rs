@@ -48,7 +48,7 @@ impl Labels {
 pub(super) struct Pod {
     pub(super) uid: String,
     pub(super) node: String,
-    /// Policies neither restrict such a Pod nor select it as a peer: its traffic is that of the node.
+    /// Whether the Pod uses the network of its node. Policies neither restrict such a Pod nor select it as a peer.
     host_network: bool,
     address: Option<Ipv4Addr>,
     labels: Labels,

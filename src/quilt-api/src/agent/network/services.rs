@@ -128,7 +128,8 @@ fn endpoints<'a>(service: &Service, slices: impl Iterator<Item = &'a Slice>) -> 
     });
 
     let mut all: Vec<Endpoint> = with_ports.take(TARGETS_MAX / service.ports.len().max(1)).collect();
-    // An endpoint can be in two slices for a while, and a new Pod can have the address of a terminating one.
+    // Duplicates are removed, and a ready endpoint is preferred: an endpoint can be in two slices for a while, and a
+    // new Pod can have the address of a terminating one.
     fn identity(endpoint: &Endpoint) -> (Ipv4Addr, &[Option<u16>], &Option<String>) {
         (endpoint.address, &endpoint.ports, &endpoint.hostname)
     }
@@ -214,8 +215,9 @@ fn read_service(service: &Value) -> Service {
     }
 }
 
-/// Whether an address of a load balancer serves all `ports`. If it lists ports, it is only for those. It may be the
-/// address of a node, where a port that was just added to the Service belongs to something else.
+/// Whether an address of a load balancer serves all `ports` of the Service. If the address's `entry` in the status
+/// lists ports, the address serves only those: it may be the address of a node, where a port that was just added to the
+/// Service belongs to something else.
 fn is_granted(entry: &Value, ports: &[ServicePort]) -> bool {
     let listed: HashSet<_> =
         field::items(entry, &["ports"]).iter().map(|it| (port(it, "port"), protocol(it))).collect();

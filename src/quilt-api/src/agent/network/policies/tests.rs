@@ -306,7 +306,7 @@ fn rules_for_the_usual_dns_pods_allow_the_dns_address() {
     }
 }
 
-/// A thousand rules for a hundred Pods would be 100,000 ranges for each of them.
+/// A thousand rules that each select a hundred Pods would give every Pod 100,000 address ranges, without the limit.
 #[test]
 fn the_rules_of_a_node_are_limited() {
     let mut policies = Policies::default();
@@ -330,7 +330,7 @@ fn the_rules_of_a_node_are_limited() {
     }
 }
 
-/// Earlier releases have stored such rules.
+/// Earlier releases did not validate NetworkPolicies, so invalid rules may be stored.
 #[test]
 fn invalid_rules_allow_nothing() {
     for rule in [
