@@ -1,6 +1,6 @@
 //! [`AddOn`]: a manifest that a replica applies to the built-in cluster. The same transaction records the manifest's
-//! version, so that the version is not applied again after a restart, or by a replica with an older file. That would
-//! undo later changes.
+//! version, so that the version is not applied again after a restart, or by a replica with an older copy of the
+//! manifest's file. Applying it again would undo later changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,8 +41,8 @@ pub struct AddOn {
     pub manifest: String,
     /// Any text that changes with the add-on.
     pub version: String,
-    /// Whether the replica has seen the file appear or change. In that case even a version from the past is applied
-    /// again.
+    /// Whether the replica has seen the manifest's file appear or change. In that case even a version from the past is
+    /// applied again.
     pub is_edited: bool,
     /// Whether the add-on may take over objects that exist.
     pub adopts: bool,
@@ -58,7 +58,8 @@ struct Versions {
 }
 
 impl Versions {
-    /// Notes the version of a replica. Returns whether it has to be applied, or `None` if the replica has had it already.
+    /// Notes the version that a replica has. Returns whether that version has to be applied, or `None` if it is the one
+    /// that was last noted for the replica and the file was not edited.
     fn note(&mut self, replica: u64, version: &str, is_edited: bool) -> Option<bool> {
         let previous = self.replicas.insert(replica, version.to_owned());
         if previous.is_some_and(|own| own == version) && !is_edited {
@@ -126,7 +127,7 @@ impl AddOn {
         Ok(attempts.commit(Instant::now() + TIMEOUT, DryRun::Off, commit, refuse::contended).await?.answer)
     }
 
-    /// Returns the warnings of a plan that may be committed.
+    /// Returns the warnings in the report of a planned apply, or an error if the apply must not be committed.
     fn check_report(&self, report: &Report) -> Result<Vec<String>, Problem> {
         let Report { warnings, errors, .. } = report;
         let describe = |Issue { message, hint, .. }: &Issue| {

@@ -1,5 +1,6 @@
-//! Applies a manifest in one transaction, or shows what that would do. The report of an apply can be read for a day, also
-//! if it failed or was a dry run.
+//! Applies a manifest in one transaction, or shows what that would do. The *plan* of an apply is that transaction, and
+//! its *report* lists the changes, warnings and errors. The report can be read for a day, also if the apply failed or
+//! was a dry run.
 
 use std::time::Duration;
 

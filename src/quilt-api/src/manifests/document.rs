@@ -15,10 +15,10 @@ use serde_json::Value;
 
 use super::issue::{Issue, Subject};
 
-/// The kinds that are planned first, because other objects may need them.
+/// The kinds that are applied first, because other objects may need them.
 const FIRST: [&str; 5] = ["Namespace", "CustomResourceDefinition", "PriorityClass", "ServiceAccount", "IngressClass"];
 
-/// Returns the position of a kind in the order in which objects are planned and exported.
+/// Returns the position of a kind in the order in which the objects of a manifest are applied and exported.
 pub(super) fn rank(kind: &str) -> usize {
     FIRST.iter().position(|first| *first == kind).unwrap_or(FIRST.len())
 }
@@ -120,7 +120,8 @@ pub(super) fn decode(kind: &Kind, subject: &Subject, document: &Document) -> Res
 
     let mut decoded =
         apply::decode(kind, parsed, FieldValidation::Warn).map_err(|error| subject.undecodable(&error))?;
-    // Move a Secret's `stringData` into `data`, so that the manifest owns the keys where they are stored.
+    // Move a Secret's `stringData` into `data`, so that `managedFields` records the keys under `data`, where they are
+    // stored.
     hooks::merge_string_data(kind, &mut decoded.object);
 
     let warnings = decoded.warnings.iter().map(|warning| subject.field_warning(warning)).collect();

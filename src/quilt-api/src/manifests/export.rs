@@ -1,5 +1,8 @@
 //! Makes stored objects *portable*: removes what the control plane has added, so that they can be applied again, also
 //! in another cluster. The `managedFields` of an object say which fields users have set.
+//!
+//! An *export* is the portable form of an *application*: the objects that were applied from one manifest, which a label
+//! marks.
 
 use quilt_kube_api::store::records;
 use quilt_kube_api::write::field_changes::MASK;
@@ -205,7 +208,7 @@ impl<'a> UserFields<'a> {
     }
 }
 
-/// Replaces secret values.
+/// Replaces each secret value of an object with a placeholder.
 pub(super) fn mask(kind: &Kind, object: &mut Value) {
     for field in records::sensitive(kind) {
         if let Some(values) = field::get_mut(object, &[field]).and_then(Value::as_object_mut) {

@@ -39,7 +39,8 @@ pub(super) struct Member {
 pub(super) enum Worth {
     /// The control plane creates the object by itself, so it holds nothing.
     Automatic,
-    /// The object is from no manifest. It may be deleted with its owners, but holds its namespace and its definition.
+    /// The object is from no manifest. It may be deleted with its owners, but holds its Namespace and its
+    /// CustomResourceDefinition.
     #[default]
     Foreign,
     /// A manifest has the object. It is deleted only if it is pruned itself.
@@ -102,7 +103,7 @@ pub(super) fn members(api: &Api, view: &View, cluster: &str) -> Result<BTreeMap<
         Ok(ControlFlow::Continue(()))
     })?;
 
-    // Only the candidates are loaded in full, to look at their `managedFields`.
+    // Only the objects that may be from a manifest are loaded in full, to look at their `managedFields`.
     let mut kinds = Kinds::default();
     for key in labelled {
         if kinds.load(api, view, &key)?.is_some_and(|(_, object)| stored::is_applied(&object)) {

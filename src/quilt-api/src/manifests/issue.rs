@@ -111,7 +111,8 @@ impl Subject {
     /// # Errors
     /// The problem is not about the object: the request itself failed.
     pub(super) fn refused(&self, problem: Problem) -> Result<Vec<Issue>, Problem> {
-        // If the request has used up its CPU allowance, that is not the fault of this object.
+        // Fail the whole request if it has used up the CPU time that it may take, because that is not the fault of this
+        // object.
         allowance::charge()?;
 
         let status = problem.status();
@@ -137,7 +138,7 @@ impl Subject {
             return Ok(causes);
         }
 
-        // Some messages begin with the kind and the name, which the issue has already.
+        // Cut off the kind and the name with which some messages begin, because the issue has them already.
         let end_of_prefix = match code {
             "FORBIDDEN" => "\" is forbidden: ",
             "CONFLICT" => "\": ",

@@ -1,7 +1,8 @@
 //! `/api/k8s`: validates, compares, applies and exports manifests. A *manifest* is Kubernetes objects in YAML or JSON.
 //! An *application* is the named set of objects that were applied together, marked by a label.
 //!
-//! Parsing and planning a manifest may take long, so these requests run on worker threads.
+//! To *plan* a manifest is to compute the one transaction that applies it. Parsing and planning may take long, so these
+//! requests run on worker threads.
 //!
 //! - `document`, `validate`: check the objects of a manifest without a cluster.
 //! - `plan`: turns a manifest into one transaction. `held` finds the objects that pruning must spare.

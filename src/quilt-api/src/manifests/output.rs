@@ -1,5 +1,5 @@
-//! [`ExportOutput`]: the manifest of an export. Each object becomes text at once, because parsed objects take up to a hundred
-//! times as much memory.
+//! [`ExportOutput`]: the manifest that an export builds from stored objects. Each object becomes text as soon as it is
+//! added, because parsed objects take up to a hundred times as much memory.
 
 use quilt_api_types::service::ErrorDetails;
 use quilt_kube_api::http::problem::{Code, Problem};

@@ -1,7 +1,11 @@
 //! Plans a manifest: one transaction for all of its objects. A diff shows the plan, an apply commits it.
 //!
-//! Every object is planned like a single server-side apply, on a view that shows what is planned before it. So it sees
-//! namespaces, definitions and allocated addresses of the same manifest.
+//! Every object is planned like a single server-side apply, on a view of the state that includes the objects planned
+//! before it. So it sees namespaces, CustomResourceDefinitions (*definitions*) and allocated addresses of the same
+//! manifest.
+//!
+//! An *application* is the named set of objects that were applied from one manifest. *Pruning* deletes those that the
+//! manifest no longer has. The *report* of a plan lists its changes, warnings and errors.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -109,7 +113,7 @@ pub(super) fn plan(
         }
     }
 
-    // Only now are the kinds of the manifest's own definitions served.
+    // Clear the cache of kinds, because only now does the view have the kinds that the manifest itself defines.
     planner.kinds.clear();
     let mut targets = Vec::new();
     for (_, index) in others {
@@ -127,7 +131,8 @@ pub(super) fn plan(
         match planner.apply(target) {
             // The plan waits for answers of webhooks. Go on, to learn which answers the other objects need.
             Err(_) if attempts.require_complete().is_err() => {}
-            // A conversion webhook is called only if its definition is stored already.
+            // Report the object as an error: it needs a conversion webhook, which is called only if its definition is
+            // stored already.
             Err(problem) if problem.status().reason == Some(Reason::WebhookFailed) => {
                 let message = "its version needs the webhook of a definition that this manifest creates or changes";
                 let issue = target.subject.issue("NOT_CONVERTED", "apiVersion", message);
@@ -277,7 +282,7 @@ impl Planner<'_> {
         let LocatedObject { index, document, subject, key } = target;
         let api_version = field::text_or_empty(&document.parsed.value, &["apiVersion"]);
 
-        // Pruning may have changed the definition since the kind was found.
+        // Look the kind up again, because pruning may have changed its definition since `locate`.
         let Some((kind, definition)) = self.kind(api_version, &subject.kind)? else {
             self.report.errors.push(unknown_kind(subject, api_version));
             return Ok(());
@@ -497,8 +502,8 @@ impl Planner<'_> {
     }
 
     fn report_undeletable(&mut self, subject: &Subject, problem: Problem) -> Result<(), Problem> {
-        // Some objects can never be deleted, such as the namespace `default`. With an error instead of a warning, the
-        // application could never be pruned again.
+        // A forbidden deletion is only a warning, because some objects can never be deleted, such as the namespace
+        // `default`. With an error, the application could never be pruned again.
         if problem.code() == 403 {
             let issues = subject.refused(problem)?;
             self.report.warnings.extend(issues.into_iter().map(|issue| Issue { code: "NOT_PRUNED", ..issue }));

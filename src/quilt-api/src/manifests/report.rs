@@ -35,7 +35,7 @@ impl Report {
         self.entries.push((index, Difference { object: subject.render(api_version), action, changes }));
     }
 
-    /// Completes the report. With errors nothing is done, so there is no diff.
+    /// Completes the report. A manifest with errors is not applied, so its report lists no changes.
     pub(super) fn finish(&mut self, strict: bool) {
         if strict {
             self.errors.append(&mut self.warnings);

@@ -77,8 +77,8 @@ pub(super) fn validate(
     })
 }
 
-/// Whether a kind that is not served is a kind of Kubernetes in another version. The group of a custom kind always has
-/// a dot.
+/// Whether a kind that is not served is a kind of Kubernetes in another version. A group without a dot belongs to
+/// Kubernetes, because the group of a custom kind always has one.
 fn is_outdated(group: &str, kind: &str) -> bool {
     !group.contains('.') || registry().kinds().iter().any(|known| known.group == group && known.kind == kind)
 }

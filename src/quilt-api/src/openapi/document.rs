@@ -1,5 +1,7 @@
 //! Generates the OpenAPI 3.1 document from the table of routes. Parameters, headers and errors that many routes share
 //! are OpenAPI *components*, to which the operations refer by name.
+//!
+//! The table also has the routes in `control_plane`, which other crates serve.
 
 use std::collections::BTreeMap;
 
@@ -193,7 +195,8 @@ fn describe_answer(operation: &Operation) -> Value {
     }
 }
 
-/// Describes an operation of [`control_plane`], which has neither the shared parameters nor their headers.
+/// Describes an operation of [`control_plane`], which has neither the shared parameters nor the shared response
+/// headers.
 fn describe_control_plane_operation(group: &str, access: Access, operation: &Operation) -> Value {
     let (status, _) = operation.answer;
     let content = describe_answer(operation);
@@ -203,7 +206,7 @@ fn describe_control_plane_operation(group: &str, access: Access, operation: &Ope
         "default": {"$ref": format!("#/components/responses/{errors}")},
     });
 
-    // Client generators do not know this media type, and some fail on it.
+    // Name this media type only in the description, because client generators do not know it, and some fail on it.
     if operation.media_type == Some("application/x-pem-file") {
         responses_by_status[status.to_string()] =
             json!({"description": "success: the body has the type application/x-pem-file"});

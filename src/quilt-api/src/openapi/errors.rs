@@ -2,7 +2,7 @@
 
 use quilt_kube_api::http::problem::Code;
 
-/// Each error code with its cause as the reference states it, in the order of their HTTP status.
+/// Each error code with its cause as the API documentation states it, in the order of their HTTP status.
 pub(crate) const ERRORS: [(Code, &str); 20] = [
     (Code::BadRequest, "the body is not a JSON object, or a header is malformed"),
     (Code::ValidationFailed, "a value is out of range, or not one of the allowed ones"),

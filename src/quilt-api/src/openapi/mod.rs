@@ -6,7 +6,7 @@
 //! - `errors`: the error codes, with their causes.
 //! - `schemas`: the JSON schemas of requests and responses.
 //! - `document`: generates the OpenAPI document.
-//! - `reference`: tests that generate the pages of the reference.
+//! - `reference`: tests that generate the API's pages in `docs/reference`.
 
 mod document;
 pub(crate) mod errors;

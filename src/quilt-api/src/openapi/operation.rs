@@ -1,5 +1,6 @@
-//! [`Path`] and [`Operation`]: the routes of the Quilt API as data. Requests are routed by this table, and the OpenAPI
-//! document describes it, so neither can have a route that the other lacks.
+//! [`Path`] and [`Operation`]: the entries of the table of all routes of the Quilt API. Requests are routed by that
+//! table, and the OpenAPI document is generated from it, so neither the server nor the document can have a route that
+//! the other lacks.
 
 use std::any::type_name;
 use std::collections::BTreeMap;
@@ -267,7 +268,8 @@ impl Operation {
         Self { errors, ..self }
     }
 
-    /// Whether the operation supports `Idempotency-Key`. Only JSON responses can be recorded for a repetition.
+    /// Whether the operation supports `Idempotency-Key`. Only a JSON response can be stored and sent again when the
+    /// request is repeated.
     pub(super) fn has_idempotency_key(&self) -> bool {
         self.method == "POST" && self.media_type.is_none()
     }

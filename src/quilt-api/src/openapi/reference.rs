@@ -87,7 +87,8 @@ fn headers(components: &Value) -> String {
     format!("| name | in | meaning |\n| --- | --- | --- |\n{rows}")
 }
 
-/// Renders the routes of a group, and the objects that no earlier group has shown.
+/// Renders the table of a group of routes, and a table for each JSON object in their bodies that no earlier group has
+/// shown.
 fn section(group: &str) -> String {
     // The earlier groups are visited too, to collect the objects that they show.
     let mut known = BTreeSet::new();

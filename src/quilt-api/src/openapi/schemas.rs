@@ -1,5 +1,5 @@
 //! The JSON schemas of all bodies, derived from `quilt-api-types`. Requests are checked against them, and the OpenAPI
-//! document and the reference show them.
+//! document and the API documentation show them.
 //!
 //! All schemas, also those of requests, are generated in the serialization mode of `schemars`. In that mode `required`
 //! lists the fields in the order of their declaration, and a field of a request is optional if it can be null.
@@ -41,8 +41,8 @@ fn generator() -> SchemaGenerator {
     settings.with(|settings| settings.definitions_path = "/components/schemas".into()).into_generator()
 }
 
-/// Returns a generator for the requests in `control_plane`. serde reads those directly, so a field with a default is
-/// optional too.
+/// Returns a generator for the requests of the routes in `routes::control_plane`, which other crates serve. serde reads
+/// those requests directly, so a field with a default is optional too.
 fn generator_with_defaults() -> SchemaGenerator {
     let mut settings = generator().settings().clone();
     settings.transforms.insert(0, Box::new(RecursiveTransform(make_defaulted_fields_optional)));
@@ -90,7 +90,8 @@ fn simplify(schema: &mut Schema) {
         *description = description.replace('\n', " ");
     }
 
-    // Only the defaults of optional request fields are real. The rest come from `#[serde(default)]` on responses.
+    // Keep a default only for an optional request field. Other defaults come from `#[serde(default)]` on responses, and
+    // mean nothing to clients.
     if !is_nullable(schema.as_value()) || schema.as_value()["default"].is_null() {
         schema.remove("default");
     }

@@ -85,7 +85,8 @@ impl OwnedCall {
 }
 
 impl Call<'_> {
-    /// Whether a feature is active. Waits a moment if it is not active yet.
+    /// Whether a feature, which all replicas must support before it is used, is active. Waits a moment if it is not
+    /// active yet.
     pub(crate) async fn has_feature(&self, feature: Feature) -> bool {
         self.api.store.has_feature(feature).await
     }
@@ -148,7 +149,8 @@ impl Call<'_> {
         self.write_plain(plan_if_first).await
     }
 
-    /// Adds the reply to the plan, so that a repetition of this request gets the same reply.
+    /// Adds a write that stores the reply to the planned transaction, so that a repetition of this request with the
+    /// same idempotency key gets the same reply.
     pub(crate) fn record_reply<T>(
         &self,
         plan: WritePlan<T>,
@@ -282,7 +284,8 @@ impl Call<'_> {
         Ok(Agent { entry, token, node: stored })
     }
 
-    /// Builds the cluster's index on worker threads, unless it exists. The node is authenticated first.
+    /// Builds the cluster's in-memory index in `indexes` on worker threads, unless it exists. Before that,
+    /// authenticates the request as the agent of `node`.
     pub(crate) async fn build_index<I: Index + Send + 'static>(
         &self,
         indexes: &Arc<Indexes<I>>,
@@ -310,7 +313,7 @@ fn unknown_key(view: &View) -> Problem {
     access::unavailable_while_starting(view, refuse::unauthorized())
 }
 
-/// Converts a read error. A cluster whose data is dropped gives 401 instead of 404, like any other wrong credential.
+/// Converts a read error. A deleted cluster whose data is gone gives 401 instead of 404, as a wrong credential does.
 fn dropped_is_unauthorized(error: quilt_raft::ReadError) -> Problem {
     match Problem::from(error) {
         problem if problem.envelope().code == Code::NotFound => refuse::unauthorized(),
@@ -342,8 +345,8 @@ impl Tenant {
         Some(Self { id, principal, bound, compares })
     }
 
-    /// Returns the scope of this sender's idempotency keys. A key with a role, or a short-lived credential, has a scope
-    /// of its own, because the recorded replies of other senders can contain keys.
+    /// Returns the scope of this sender's idempotency keys. An API key with a role, or a short-lived credential, has a
+    /// scope of its own, because the recorded replies of other senders can contain credentials that it must not get.
     pub(crate) fn sender(&self) -> String {
         match &self.principal {
             Principal::Limited(key) => format!("key:{}", key.id),

@@ -81,7 +81,8 @@ pub(crate) fn read_with_faults<T: DeserializeOwned + Serialize + Default + JsonS
             continue;
         }
 
-        // An integer above the range of i64 has the right type. Every range check then refuses the maximum.
+        // Replace an integer above the range of i64 with `i64::MAX`. Its type is right, so it is no fault, and the
+        // handler's range check refuses it later.
         let is_huge = json_type(schema) == "integer" && value.is_u64() && !value.is_i64();
         values[index].1 = if is_huge { &largest } else { value };
 
@@ -96,7 +97,8 @@ pub(crate) fn read_with_faults<T: DeserializeOwned + Serialize + Default + JsonS
         return Ok((request, faults));
     }
 
-    // The schema does not say which inner fields have defaults, or how wide an integer is. So serde judges each field.
+    // Decoding has failed although the schema was met: the schema does not say which inner fields have defaults, or how
+    // wide an integer is. So decode again, adding one field at a time, to find those that serde refuses.
     let mut valid: Vec<_> = values.iter().map(|(field, _)| (*field, &empty[field])).collect();
     for (index, (field, value)) in values.into_iter().enumerate() {
         valid[index].1 = value;
@@ -340,7 +342,8 @@ mod tests {
         assert_eq!(expected, ["name: string", "replicas: integer", "labels: object of strings"]);
     }
 
-    /// The order includes faults in lists, faults in nested objects, and faults that the caller adds.
+    /// Faults are sorted in the order in which the request type declares its fields. This includes faults in lists,
+    /// faults in nested objects, and faults that the caller adds.
     #[test]
     fn faults_are_in_the_order_of_the_fields() {
         let devices = json!([7, {"id": "a", "major": u64::MAX}, {"minor": "0", "vendor": 1}]);

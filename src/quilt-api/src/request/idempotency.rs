@@ -66,7 +66,7 @@ pub(crate) fn read_key<'a>(method: &Method, headers: &'a HeaderMap) -> Result<Op
     }
 }
 
-/// Identifies a request. Requests with equal scopes are repetitions of each other.
+/// Identifies a request. Requests with the same principal, path and key are repetitions of each other.
 pub(crate) struct Scope<'a> {
     /// A tenant, a token, or the operator.
     pub(crate) principal: &'a str,
@@ -139,7 +139,7 @@ impl IdempotentRequest {
     fn find(&self, view: &View) -> Result<Option<Value>, Problem> {
         for key in [self.record_key()?, self.foreign_record_key()?] {
             match record(view, &key) {
-                // The data of a deleted cluster stays for a while, but its records no longer count.
+                // Ignore a record in a deleted cluster, whose data stays for a while after the deletion.
                 Ok(Some(_)) if !key.cluster().is_empty() && directory::find(view, key.cluster())?.is_none() => {}
                 Ok(Some((found, _))) => return Ok(Some(found)),
                 Ok(None) | Err(ReadError::Dropped) => {}
@@ -278,7 +278,8 @@ impl IdempotentRequest {
         Ok(record)
     }
 
-    /// Records the final reply, unless the transaction has already done so. The reply is sent even if this fails.
+    /// Records the final reply, unless the request's transaction has already done so. The reply is sent even if this
+    /// fails.
     pub(crate) async fn record_final_reply(&self, call: &Call<'_>, reply: &Reply) {
         let recorded = self.recorded.lock().take();
         if recorded.as_ref().is_some_and(|(old, completeness)| old == reply && *completeness == Completeness::Final) {
@@ -304,7 +305,7 @@ impl IdempotentRequest {
     /// cluster.
     ///
     /// # Errors
-    /// It could not be recorded, so it must not be returned: a repetition could get a different reply.
+    /// The error could not be recorded, so it must not be sent to the client: a repetition could get a different reply.
     pub(crate) async fn record_refusal(
         &self,
         call: &Call<'_>,

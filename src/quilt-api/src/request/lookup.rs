@@ -28,8 +28,8 @@ pub(crate) fn list_clusters(view: &View, wanted: impl Fn(&Cluster) -> bool) -> R
     Ok(directory::all(view)?.into_iter().filter(wanted).collect())
 }
 
-/// Returns the join token with this digest if a node can join with it now: its tenant is active, and the key that
-/// created it is not revoked.
+/// Returns the join token with this digest if a node can join with it now: the token's tenant is active, and the API
+/// key that created the token is not revoked.
 pub(crate) fn find_usable_join_token(
     replica: &Replica,
     view: &View,

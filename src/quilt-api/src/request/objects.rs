@@ -1,6 +1,7 @@
 //! [`ObjectTarget`]: lets Quilt routes write Kubernetes objects. Such writes go through the same steps as writes of the
 //! Kubernetes API: defaults, admission, validation, allocation, dropping writes without a change, and graceful
-//! deletion. Each method only returns a plan, to which the route can add further operations before it commits.
+//! deletion. Each method only returns a *plan*: a transaction that is not committed yet, to which the route can add
+//! further operations.
 
 use std::sync::Arc;
 

@@ -24,7 +24,8 @@ pub(crate) fn identify_control_plane(api: &Api) -> Option<String> {
     Some(digest.as_str()[..ID_DIGITS].to_owned())
 }
 
-/// Returns the 401 for a node token. It only repeats the request, and so does not reveal which clusters and nodes exist.
+/// Returns the 401 for a node token. Besides the control plane's id, its details only repeat values from the request,
+/// and so do not reveal which clusters and nodes exist.
 pub(crate) fn refuse_node(api: &Api, cluster: &str, node: &str, token: &Digest) -> Problem {
     let Some(control_plane) = identify_control_plane(api) else { return refuse::unauthorized() };
 

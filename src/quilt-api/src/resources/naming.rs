@@ -2,7 +2,8 @@
 
 use quilt_values::names;
 
-/// The maximum length of a slug. With a dash and eight digits it is still a valid label value.
+/// The maximum length of the part of a derived name that comes from the Quilt name. With a dash and eight digits of the
+/// id it is still a valid label value.
 const SLUG_MAX: usize = 54;
 
 /// Whether `name` is a valid object name.

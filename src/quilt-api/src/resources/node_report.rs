@@ -259,7 +259,8 @@ impl NodeReport {
         field::set(node, &["status", "addresses"], addresses);
     }
 
-    /// Returns a reported label that no node may give itself, unless `node` has it or had it from an earlier report.
+    /// Returns a reported label that no node may give itself. Labels that `node` has already, or had from an earlier
+    /// report, are not returned.
     pub(crate) fn restricted_label(&self, node: &Value) -> Option<&str> {
         labels::restricted(self.labels.as_ref()?, node)
     }
@@ -313,8 +314,8 @@ pub(crate) fn apply_state(state: NodeState, node: &mut Value, now: &str) {
     match remembered {
         NodeState::Ready => {
             set_ready(node, "True", "AgentReady", "the agent reports ready", now);
-            // The node controller would remove these taints a moment later. But a node that is shown as ready must
-            // accept Pods at once.
+            // Remove these taints now, although the node controller would do so a moment later, because a node that is
+            // shown as ready must accept Pods at once.
             remove_taints(node, [well_known::TAINT_NOT_READY, well_known::TAINT_UNREACHABLE]);
         }
         NodeState::Registered => {
@@ -360,7 +361,8 @@ fn remove_taints(node: &mut Value, keys: [&str; 2]) {
     field::retain(node, &["spec", "taints"], |taint| !keys.contains(&field::text_or_empty(taint, &["key"])));
 }
 
-/// Sets the condition Ready. Changes nothing if status and reason are the same and it already has a heartbeat.
+/// Sets the condition `Ready`. Changes nothing if the condition has this status and reason already, and has a
+/// `lastHeartbeatTime`.
 pub(crate) fn set_ready(node: &mut Value, status: &str, reason: &str, message: &str, now: &str) {
     if let Some(ready) = condition::get(node, "Ready")
         && ready["status"] == status
@@ -438,7 +440,8 @@ mod tests {
         assert_eq!(node["status"]["capacity"], json!({"cpu": "4", "quilt.sh/gpu": "1"}));
     }
 
-    /// The write that makes a node ready also removes the taints, so the node takes Pods at once.
+    /// The write that makes a node ready also removes its not-ready and unreachable taints, so the node takes Pods at
+    /// once.
     #[test]
     fn a_ready_node_loses_the_taints_of_its_state() {
         let taints = [well_known::TAINT_NOT_READY, "own", well_known::TAINT_UNREACHABLE].map(|key| json!({"key": key}));

@@ -24,7 +24,8 @@ fn find(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<StoredO
     call.api.store.by_uid.node(view, cluster, id)?.filter(is_live).ok_or_else(|| refuse::not_found("node"))
 }
 
-/// Whether the Quilt API shows a node. It hides nodes that are being deleted, which can only be nodes of kubelets.
+/// Whether the Quilt API shows a node. It hides nodes that are being deleted, a state that only nodes run by a kubelet
+/// can be in.
 fn is_live(node: &StoredObject) -> bool {
     !node.is_terminating()
 }
@@ -104,7 +105,7 @@ pub(crate) async fn delete(call: &Call<'_>, cluster: &str, id: &str) -> Result<R
     Ok(Reply::success())
 }
 
-/// Plans the removal of `node` with its token, name and subnet, for an authorized caller.
+/// Returns the transaction that removes `node` with its token, name and subnet, for an authorized caller.
 pub(crate) fn removal(
     call: &Call<'_>,
     view: &View,

@@ -32,6 +32,7 @@ pub(crate) fn is_shown(kind: &Kind) -> bool {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot<'a> {
     pub(crate) index: u64,
+    /// The id under which the Quilt API shows the slot as a placement.
     pub(crate) placement_id: &'a str,
     /// The Pod that fills the slot; empty if there is none.
     pub(crate) pod_name: &'a str,
@@ -50,7 +51,8 @@ pub(crate) fn slots(workload: &StoredObject) -> impl Iterator<Item = Slot<'_>> {
             pod_name: field::text_or_empty(slot, &["podName"]),
             facts: slot,
         })
-        // After a scale-down, surplus slots disappear at once, although the controller removes them later.
+        // Hide the surplus slots after a scale-down at once, although the controller removes them from the status only
+        // later.
         .filter(move |slot| slot.index < wanted)
 }
 
@@ -196,7 +198,8 @@ struct PodFacts {
     updated_at: u64,
     /// Its index among the Pods of its owner, if it has one.
     index: Option<u64>,
-    /// The id of its node, and its state there. `None` while it has no node, or if the node was removed.
+    /// The id of the Pod's node, and the state of its placement. `None` while it has no node, or if the node was
+    /// removed.
     place: Option<(String, PlacementState)>,
     container_id: Option<String>,
     pod_ip: Option<String>,

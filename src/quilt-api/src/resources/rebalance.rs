@@ -1,5 +1,5 @@
 //! `/api/clusters/{c}/workloads/{w}/rebalance`: spreads the placements of a workload evenly again after nodes have
-//! joined.
+//! joined. A *placement* is one replica of the workload, and a *move* puts one on another node.
 //!
 //! The scheduler counts the necessary moves, and an annotation of the Workload holds the number that is left. The
 //! Workload's controller makes one move after the other, so the moves continue after a change of the leader.

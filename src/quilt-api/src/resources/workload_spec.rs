@@ -31,7 +31,8 @@ impl WorkloadSpec {
         }
         faults.finish()?;
 
-        // An image has a command of its own. Responses show that as an empty list, which a client may send back.
+        // An empty `command` with an image counts as absent, so the image's own command runs. Responses show an absent
+        // command as an empty list, which a client may send back.
         let uses_image_command = has_image && command.is_some_and(|command| command.is_empty());
         let mut spec = body.clone();
         // Null means absent.

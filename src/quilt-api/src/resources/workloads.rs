@@ -31,7 +31,8 @@ use crate::response::reply::Reply;
 const NAMESPACE: &str = "default";
 /// How long a response waits for the scheduler.
 const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay after a change, so that Pods that are bound in quick succession are handled together.
+/// How long a response that waits for the scheduler sleeps after a change before it checks again, so that one check
+/// covers Pods that are bound in quick succession.
 const SETTLE: Duration = Duration::from_millis(10);
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ impl Reply {
         Self::new(StatusCode::NOT_MODIFIED, None).with_etag(etag)
     }
 
-    /// A recorded reply; `None` if `status` is invalid.
+    /// A reply that was recorded for an earlier request with the same idempotency key; `None` if `status` is invalid.
     pub(crate) fn replayed(status: u16, body: Value) -> Option<Self> {
         let status = StatusCode::from_u16(status).ok()?;
         Some(Self { origin: Origin::Replayed, ..Self::new(status, Some(body)) })
@@ -169,7 +169,7 @@ impl Default for EntityTag {
 }
 
 impl EntityTag {
-    /// Adds a part. The boundaries between parts matter.
+    /// Adds a part. The same bytes, split into other parts, give another tag.
     pub(crate) fn add(&mut self, part: &[u8]) {
         self.add_joined(&[part]);
     }

@@ -105,7 +105,8 @@ impl Quilt {
         }
     }
 
-    /// Executes POST, PUT and PATCH requests. A repeated request gets the reply of the first one instead.
+    /// Executes POST, PUT and PATCH requests. A request that is repeated with the same idempotency key gets the
+    /// recorded reply of the first one instead.
     pub(super) async fn execute(
         &self,
         call: &Call<'_>,
@@ -129,8 +130,8 @@ impl Quilt {
             return Err(problem);
         }
 
-        // The same request may have been executed by another replica meanwhile, and its effect may be the reason for
-        // the error.
+        // Look for a recorded reply again: another replica may have executed the same request meanwhile, and its effect
+        // may be the reason for the error.
         if let Some(first) = request.first_reply(call).await? {
             return first;
         }

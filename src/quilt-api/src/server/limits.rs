@@ -1,8 +1,8 @@
 //! Admits a request before its handler runs: authenticates the sender, names it to the *gate* (which shares the
 //! replica's CPU and memory among tenants), and counts the request against the sender's rate limits.
 //!
-//! A permit can also give a *seat*, one of the sender's limited slots for concurrent requests. A tenant's key has the
-//! same limits here as in the Kubernetes API, and a node has the limits of a kubelet.
+//! Admission returns a *permit*, which can also give a *seat*: one of the sender's limited slots for concurrent
+//! requests. A tenant's key has the same limits here as in the Kubernetes API, and a node has the limits of a kubelet.
 
 use http::Method;
 use http::request::Parts;
@@ -63,8 +63,8 @@ pub(super) async fn admit(
     Ok(Permit::default())
 }
 
-/// Whether a route waits for the bucket of backups. Such a route takes no seat, because a slow bucket would keep all
-/// other requests of its user waiting.
+/// Whether a route waits for the object storage bucket that holds volume backups. Such a route takes no seat, because a
+/// slow bucket would keep all other requests of its user waiting.
 const fn waits_for_bucket(route: &Route<'_>) -> bool {
     matches!(route, Route::VolumeBackups { .. } | Route::UndeleteBackups { .. } | Route::EraseBackups { .. })
 }
@@ -82,14 +82,15 @@ async fn admit_node(
     let limits = &call.api.limits;
     let purpose = if verb == AgentVerb::Heartbeat { Purpose::Heartbeat } else { Purpose::Other };
 
-    // A usual heartbeat comes from a node whose last heartbeat was accepted, so its token was valid a few seconds ago.
-    // The token is checked again later, in one batch with the heartbeats of many other nodes.
+    // Skip the check of the token for a usual heartbeat, which comes from a node whose last heartbeat was accepted, so
+    // its token was valid a few seconds ago. The token is checked later, in one batch with the heartbeats of many other
+    // nodes.
     if quilt.is_usual_heartbeat(call, route, parts) {
         return limits.identify_agent(cluster, purpose).await;
     }
 
-    // The full check reads the Node, which can be large. So if the token is known, the tenant is named to the gate
-    // before that check, and the cost of the check counts for the tenant.
+    // The full check of the sender reads the Node, which can be large. So if this replica knows the token, the tenant
+    // is named to the gate before that check, and the cost of the check counts for the tenant.
     let is_known = knows_node_token(call, cluster, node);
     if !is_known {
         check_sender(call, route, parts).await?;
@@ -129,7 +130,7 @@ pub(super) async fn admit_body(
         // All nodes that join a cluster count as one sender.
         Route::Register { cluster } if is_bounded(cluster) => (node_identity(cluster, "joining"), 0),
         Route::Agent { cluster, node, verb: AgentVerb::Heartbeat } if is_bounded(cluster) => {
-            // The handler refuses an invalid token.
+            // Do not count a request with an invalid token, because the handler will refuse it.
             let Ok(agent) = call.check(|view| call.agent(view, cluster, node)).await else { return Ok(None) };
             (node_identity(cluster, node), agent.node.value.to_string().len())
         }

@@ -79,7 +79,8 @@ fn serves(path: &str) -> bool {
 }
 
 impl Quilt {
-    /// Creates the API, and registers the leader's part of deleting a cluster. Call it only once per replica.
+    /// Creates the API, and registers the handler with which this replica, as the leader, drops the data of deleted
+    /// clusters. Call it only once per replica.
     #[must_use]
     pub fn new(api: Arc<Api>) -> Self {
         serve_drops(&api.replica);
@@ -128,8 +129,8 @@ impl Quilt {
             headers.insert(REQUEST_ID, value);
         }
 
-        // If the HTTP server set the date, each of thousands of connections would keep its last hundred values in its
-        // table for header compression.
+        // Set the date here, marked so that header compression (HPACK) does not remember it. If the HTTP server set it,
+        // each of thousands of connections would keep its last hundred dates in its HPACK table.
         let now = UNIX_EPOCH + Duration::from_millis(self.api.replica.wall_ms());
         if let Ok(mut date) = HeaderValue::from_str(&httpdate::fmt_http_date(now)) {
             mark_unique(&mut date);

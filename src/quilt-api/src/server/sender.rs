@@ -40,8 +40,8 @@ pub(super) fn with_credential_hint(problem: Problem, path: &str) -> Problem {
     problem.hint(credential.hint())
 }
 
-/// Identifies a request with an idempotency key. Tokens are identified by their digest, because the first request may
-/// have used up the token.
+/// Identifies a request with an idempotency key. The sender of a join token or a node token is identified by the
+/// token's digest and is not authenticated here, because the first request may have used up the token.
 pub(super) async fn identify(
     call: &Call<'_>,
     route: &Route<'_>,

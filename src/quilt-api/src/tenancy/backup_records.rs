@@ -1,5 +1,5 @@
-//! The records that say which clusters have volume backups in the bucket, and which deleted tenants' backups must be
-//! purged. They are stored outside of any cluster, and count for no budget.
+//! The records that say which clusters have volume backups in the object storage bucket, and which deleted tenants'
+//! backups must be purged. They are stored outside of any cluster, and count against no tenant's storage budget.
 //!
 //! A new *epoch* of the control plane begins with each restore from a backup.
 
@@ -31,18 +31,20 @@ pub(crate) const BACKED_UP_CLUSTERS: &str = "backedupclusters";
 pub(crate) const PURGE_ORDERS: &str = "backuppurges";
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// The order to purge the backups of a deleted tenant. It is written with the deletion, and removed with an undelete.
-/// No backups are purged without it.
+/// The order to purge the backups of a deleted tenant. It is written with the deletion of the tenant, and removed if
+/// the tenant is undeleted. No backups are purged without it.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PurgeOrder {
-    /// The epoch in which the tenant was deleted. A restored control plane cannot know whether it was undeleted later.
+    /// The epoch in which the tenant was deleted. A control plane that is restored from a backup cannot know whether
+    /// the tenant was undeleted after that backup was made.
     epoch: u64,
     /// When the tenant was created, in Unix seconds.
     #[serde(default)]
     created_at: u64,
     /// When the tenant was deleted, in Unix milliseconds.
     pub(crate) ordered_at_ms: u64,
-    /// The clusters that the tenant had then. A cluster with backups of release 0.4.0 may have no other record yet.
+    /// The clusters that the tenant had at its deletion. A cluster whose backups were made by release 0.4.0 may have no
+    /// `BACKED_UP_CLUSTERS` record yet.
     pub(crate) clusters: Vec<String>,
 }
 
@@ -55,8 +57,8 @@ impl PurgeOrder {
         Ok(typed_record(view, &Self::key(tenant)?)?.map(|(order, _)| order))
     }
 
-    /// Whether the tenant is older than `epoch`, so that the original of this restored control plane may still have it. An epoch
-    /// is the time of its restore in microseconds, or 0.
+    /// Whether the tenant is older than `epoch`, so that the control plane from whose backup this one was restored may
+    /// still have the tenant. An epoch is identified by the time of its restore in microseconds, or by 0.
     pub(crate) const fn is_inherited(&self, epoch: u64) -> bool {
         self.epoch != epoch || self.created_at.saturating_mul(1_000_000) < epoch
     }
@@ -119,8 +121,8 @@ pub(crate) async fn delete_record(api: &Api, key: &Key) -> Result<(), Problem> {
     commit(api, |_| Ok(WritePlan::commit(Vec::new(), vec![Op::delete(key)], ()))).await
 }
 
-/// Plans and commits a write. It has a deadline of its own, because the request's deadline may have passed during a
-/// transfer.
+/// Computes a transaction with `plan`, and commits it. It has a deadline of its own, because the request's deadline may
+/// have passed during a transfer of backup data.
 pub(crate) async fn commit<T>(
     api: &Api,
     plan: impl FnMut(&View) -> Result<WritePlan<T>, Problem>,

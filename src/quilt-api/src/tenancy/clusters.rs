@@ -145,7 +145,8 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
     })
     .await?;
 
-    // Create the objects first: the cluster is not accessible until it is in the directory.
+    // Create the cluster's initial Kubernetes objects before its directory record, so that they exist when the cluster
+    // becomes accessible.
     bootstrap::cluster_objects(call.replica(), &cluster, &call.api.options.serving_ca.get(), call.remaining()).await?;
 
     let entered = call
@@ -171,7 +172,8 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
     match entered {
         Ok(written) => Ok(Reply::created(&render(&written.answer))),
         Err(refusal) => {
-            // The name was taken meanwhile, or the budget has no room. Delete the new objects, which are not accessible.
+            // The name was taken meanwhile, or the tenant's budget has no room. Delete the initial objects again, which
+            // no request can reach without the directory record.
             if refusal.is_answerable() {
                 sweep::drop_data(call.replica(), &cluster.id, call.remaining()).await;
             }

@@ -23,7 +23,7 @@ use crate::response::reply::Reply;
 const RESOURCE: &str = "jointokens";
 /// The maximum number of join tokens of a cluster.
 const TOKENS_MAX: usize = 1_000;
-/// The maximum number of ended tokens that the creation of a token cleans up.
+/// The maximum number of tokens that can admit no more nodes which the creation of a token deletes.
 const ENDED_MAX: usize = 100;
 
 pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
@@ -59,7 +59,8 @@ pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Va
             if let Some(bound) = bound {
                 record["bound"] = json!(bound);
             }
-            // Release 0.4.0 keeps these fields, and ignores them.
+            // Record the API key that creates the token. A replica of release 0.4.0 preserves these fields, and ignores
+            // them.
             if let Some((digest, creator)) = find_creator(view, &compares)? {
                 record["key_digest"] = json!(digest);
                 record["key_id"] = json!(creator.key_id);
@@ -103,7 +104,8 @@ pub(crate) async fn revoke(call: &Call<'_>, cluster: &str, token_id: &str) -> Re
         let found = read_all(call.replica(), view, cluster)?.into_iter().find(|(_, token)| token.token_id == token_id);
         let (key, _) = found.ok_or_else(|| refuse::not_found("join token"))?;
 
-        // Any revision will do, so that nodes which keep joining cannot delay the revocation.
+        // Require only that the token exists, at any revision. Each join changes its record, so nodes that keep joining
+        // could otherwise delay the revocation.
         compares.push(Compare::exists(&key));
         Ok(WritePlan::commit(compares, vec![Op::delete(&key)], ()))
     })
@@ -111,8 +113,8 @@ pub(crate) async fn revoke(call: &Call<'_>, cluster: &str, token_id: &str) -> Re
     Ok(Reply::success())
 }
 
-/// Returns the digest and the record of the key that has sent a request, also through a login to the console. It is the
-/// first key among the preconditions of the request.
+/// Returns the digest and the record of the API key that has sent a request, directly or through a login to the web
+/// console. It is the first API key whose record the request's preconditions, `compares`, refer to.
 fn find_creator(view: &View, compares: &[Compare]) -> Result<Option<(String, KeyRecord)>, ReadError> {
     let mut keys = compares.iter().filter_map(|compare| Key::from_bytes(compare.key.clone()).ok());
     let Some(key) = keys.find(|key| key.parts().resource == CREDENTIALS) else { return Ok(None) };
@@ -159,7 +161,8 @@ fn read_all(replica: &Replica, view: &View, cluster: &str) -> Result<Vec<(Key, J
     let mut tokens = Vec::new();
     for (key, record) in read_oldest_first(view, &build_prefix(cluster)?)? {
         let (mut token, _) = parse_record::<JoinTokenInfo>(&key, &record)?;
-        // Release 0.4.0 has stored the expiry only in cluster time.
+        // Compute the expiry in Unix time if it is missing. Release 0.4.0 stored it only in cluster time, the clock
+        // that leaders stamp on log entries.
         if token.expires_at == 0 {
             let left_ms = record.expires_at_ms.saturating_sub(replica.cluster_time_ms());
             token.expires_at = (replica.wall_ms() + left_ms) / 1000;

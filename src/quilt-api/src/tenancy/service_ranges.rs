@@ -11,8 +11,8 @@ use crate::response::refuse::{self, clip};
 
 const FIELD: &str = "service_cidr";
 
-/// Validates the `wanted` range, or returns the default. Only the default may overlap `pods`, as released clients
-/// expect.
+/// Validates the `wanted` range, or returns the default. Only the default may overlap the Pod CIDR `pods`, which
+/// clients of earlier releases rely on.
 pub(crate) async fn choose_range(call: &Call<'_>, wanted: Option<&str>, pods: Ipv4Block) -> Result<String, Problem> {
     let Some(text) = wanted else { return Ok(SERVICE_CIDR.to_owned()) };
 
@@ -33,7 +33,7 @@ pub(crate) async fn choose_range(call: &Call<'_>, wanted: Option<&str>, pods: Ip
     Ok(block.to_string())
 }
 
-/// Refuses a range for which the certificates have no room.
+/// Refuses a range that would exceed the number of different ranges that the replicas' certificates may cover.
 pub(crate) fn check_room(view: &View, tenant: &str, range: &str) -> Result<(), Problem> {
     if range == SERVICE_CIDR {
         return Ok(());

@@ -26,7 +26,7 @@ fn read_ids<'a>(node: &'a Value, annotation: &str) -> Vec<&'a str> {
 /// Makes the host the current one of the Node.
 ///
 /// # Errors
-/// 409 if it was replaced or is refused, and 400 for an invalid ID.
+/// 409 if a later host has replaced this one or if this one is refused as a copy, and 400 for an invalid ID.
 pub(crate) fn claim_node(node: &mut Value, host: &HostClaim) -> Result<(), Problem> {
     let id = host.id.as_str();
     if !(1..=ID_BYTES_MAX).contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {

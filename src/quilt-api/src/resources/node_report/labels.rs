@@ -120,8 +120,8 @@ mod tests {
         serde_json::from_value(labels).expect("labels")
     }
 
-    /// No sequence of three reports changes a label or a taint that a user has set, even if the user has replaced a
-    /// value of the agent with it.
+    /// No sequence of three reports changes a label or a taint that a user has set, even if the user's value has
+    /// replaced one that the agent had reported.
     #[test]
     fn what_an_owner_has_set_stays() {
         let values = [None, Some("owner"), Some("agent"), Some("other")];

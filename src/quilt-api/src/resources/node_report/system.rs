@@ -1,7 +1,7 @@
 //! [`SystemReport`]: the software, the pressure conditions and the network settings in the report of a node.
 //!
-//! A report that has the software is complete: whatever else it lacks is removed from the Node. So a node whose agent
-//! is restarted with another runtime loses what only the former runtime had.
+//! A report that has the field `software` counts as complete: whatever else it lacks is removed from the Node. So a
+//! node whose agent is restarted with another container runtime loses what only the former runtime had.
 
 use quilt_api_types::agents::{NodeFeatures, NodeImage, NodeNetwork, Pressure, SystemInfo};
 use quilt_api_types::nodes::NetworkSettings;
@@ -13,7 +13,8 @@ use crate::request::fields::{check_length, in_range};
 use crate::response::refuse::{self, clip};
 
 const SOFTWARE_CHARACTERS_MAX: usize = 256;
-/// The maximum size of `features` and of `images`. It is more than 50 images need with five of the longest names each.
+/// The maximum size of `features` and of `images`. It leaves room for 50 images, each with five names of the maximum
+/// length.
 const LIST_BYTES_MAX: usize = 128 << 10;
 
 /// The reason and the message of a condition.
@@ -81,7 +82,7 @@ fn apply_software(software: &SystemInfo, node: &mut Value) {
     let architecture = field::text_or_empty(node, &["metadata", "labels", well_known::ARCH]).to_owned();
     field::set(node, &["status", "nodeInfo", "architecture"], architecture);
 
-    // Older Helm charts still select nodes by the `beta.` forms of these labels.
+    // Copy these labels to their `beta.` forms, by which older Helm charts still select nodes.
     for name in ["kubernetes.io/os", well_known::ARCH] {
         if let Some(value) = field::get(node, &["metadata", "labels", name]).cloned() {
             field::set(node, &["metadata", "labels", &format!("beta.{name}")], value);

@@ -17,7 +17,7 @@ const NAME_BYTES_MAX: usize = 253;
 /// The largest plausible measurement. It keeps the sums of measurements from overflowing.
 const VALUE_MAX: u64 = 1 << 53;
 
-/// Reads the value of the field. `None` if it is not valid.
+/// Reads the value of the field `metrics`. `None` if it is not valid.
 fn parse(value: &Value) -> Option<NodeUsage> {
     check(agents::NodeUsage::deserialize(value).ok()?)
 }

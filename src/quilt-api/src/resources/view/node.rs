@@ -39,7 +39,7 @@ pub(crate) fn address<'a>(node: &'a Value, kind: &str) -> Option<&'a str> {
     addresses.iter().find(|address| address["type"] == kind)?["address"].as_str()
 }
 
-/// Whether the agent reports the end of deleted Pods.
+/// Whether the node's agent terminates deleted Pods itself, and reports when they have ended.
 pub(crate) fn is_pod_agent(node: &StoredObject) -> bool {
     node.annotation(well_known::POD_AGENT) == Some("true")
 }

@@ -94,7 +94,8 @@ fn state_of_status(status: &Value) -> PlacementState {
     }
 }
 
-/// Returns the message of the last report, or else why the placement was moved or is waiting.
+/// Returns the message of the agent's last report, or else why the placement was moved from another node or is not
+/// scheduled yet.
 pub(crate) fn message(pod: &Value) -> Option<String> {
     let status = &pod["status"];
     let containers = field::items(status, &["containerStatuses"]).iter();
@@ -221,8 +222,8 @@ impl Report<'_> {
             || (derived.is_before_running() && self.state.is_before_running())
             // While a container waits for a restart, the agent may report how it ended.
             || (self.state.is_end() && phase == "Running" && derived != PlacementState::Running)
-            // Reporting an end would remove a terminating Pod before its last container has stopped, so the agent says
-            // `running`.
+            // If the agent reported `stopped` or `failed` for a terminating Pod, the Pod would be removed before its
+            // last container has stopped. So `running` is accepted while any container runs.
             || (is_terminating && self.state == PlacementState::Running && phase == "Running" && has_running_container(&status));
         if is_consistent {
             return Ok(());
@@ -288,7 +289,8 @@ impl Report<'_> {
         }
 
         let conditions = reported.get("conditions").and_then(Value::as_array);
-        // The two resize conditions exist only while they are true. The conditions of other writers stay.
+        // Remove a resize condition that the report lacks, because these two exist only while they are true. Other
+        // conditions that it lacks stay, because they may be from other writers.
         for kind in ["PodResizePending", "PodResizeInProgress"] {
             if conditions.is_some_and(|all| all.iter().all(|condition| condition["type"] != kind)) {
                 condition::remove(pod, kind);
@@ -296,8 +298,8 @@ impl Report<'_> {
         }
 
         for condition in conditions.into_iter().flatten() {
-            // Each condition is compared with all others, so the loop is charged to the request's CPU allowance. If
-            // that runs out, the request fails and the report is not stored.
+            // Setting a condition compares it with all others, so check that the request has CPU time left. If it has
+            // none, the request fails and the report is not stored.
             if allowance::charge().is_err() {
                 return;
             }

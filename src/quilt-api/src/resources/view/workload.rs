@@ -1,4 +1,5 @@
-//! Renders workloads: Workload objects, and other Kubernetes objects that own Pods.
+//! Renders workloads: Workload objects, and other Kubernetes objects that own Pods. A *placement* is one replica of a
+//! workload, backed by a Pod.
 
 use quilt_api_types::workloads::{PlacementState, Workload, WorkloadSource, WorkloadSpec, WorkloadStatus};
 use quilt_kube_api::store::{Owner, StoredObject};
@@ -18,7 +19,7 @@ pub(crate) enum Source {
         kind: String,
         object: StoredObject,
     },
-    /// An owner of another kind. Only its Pods are read.
+    /// An owner of Pods whose kind is not read, such as a custom resource. All that is known of it comes from its Pods.
     Foreign {
         /// `apiVersion` of the owner.
         api_version: String,
@@ -98,8 +99,9 @@ impl Source {
         self.render_with(cluster, status)
     }
 
-    /// Renders the workload with the counts that its controller wrote last. Agents get a workload with every placement,
-    /// and their polls must not have to read all of its Pods.
+    /// Renders the workload with the counts of replicas that its controller last wrote into its status. This is for the
+    /// polls of agents, which return the workload of every placement and must not have to read all Pods of those
+    /// workloads.
     pub(crate) fn render_as_stored(&self, cluster: &str) -> Workload {
         let replicas = self.replicas();
         let counted = |object: &StoredObject, field: &str| {

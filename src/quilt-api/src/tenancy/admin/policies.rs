@@ -1,5 +1,5 @@
 //! The routes for a tenant's *policy*, which only an operator can change: its budget, and its Pod Security *floor* (the
-//! level that all its new Pods must meet). Also the switch that enforces the budgets of all tenants.
+//! level that all its new Pods must meet). Also the route that turns the enforcement of all tenants' budgets on or off.
 
 use quilt_api_types::tenants::{Budget, Enforcement, LIMIT_MAX, PodSecurityFloor, PodSecurityLevel, UNLIMITED};
 use quilt_kube_api::http::problem::Problem;
@@ -71,7 +71,8 @@ async fn change(call: &Call<'_>, tenant: &str, edit: impl Fn(&mut TenantPolicy))
     };
 
     call.api.budgets.wait_for_count().await;
-    // A cluster may have been created between a plan and its transaction. So repeat until a plan has nothing to change.
+    // Repeat the write until it finds nothing to change, because a cluster may have been created after `plan` read the
+    // clusters and before its transaction was committed.
     loop {
         if let Some(tenant) = call.write(&plan).await?.answer {
             return Ok(Reply::ok(&tenant));

@@ -74,7 +74,8 @@ pub(crate) async fn rotate(call: &Call<'_>, cluster: &str) -> Result<Reply, Prob
     Ok(Reply::created(&written.answer))
 }
 
-/// Revokes all tokens of a key. Secrets get new tokens first, so that an interrupted request can be repeated.
+/// Deletes a signing key, which revokes all tokens that it has signed. Secrets that hold such a token get a new one
+/// before the key is deleted, so that an interrupted request can be repeated.
 pub(crate) async fn retire(call: &Call<'_>, cluster: &str, key: &str) -> Result<Reply, Problem> {
     let find_key = |view: &View| {
         let compares = call.operator(view)?;
@@ -96,14 +97,15 @@ pub(crate) async fn retire(call: &Call<'_>, cluster: &str, key: &str) -> Result<
         let target = ObjectTarget::new(call, authorized, SECRETS.kind(), secret.namespace(), secret.name());
         let renew = |secret: &mut Value| {
             if is_signed_by(key, field::text_or_empty(secret, &TOKEN)) {
-                // Admission fills in a new token when such a Secret is written without one.
+                // Remove the token, because admission fills in a new one when such a Secret is written without one.
                 field::remove(secret, &TOKEN);
             }
             Ok(())
         };
 
         let renewed = call.write_plain(|view| Ok(target.update(view, Part::Main, renew)?.map(drop))).await;
-        // The Secret was deleted (404) or is immutable (422). In that case its token is simply revoked with the key.
+        // Ignore the error if the Secret was deleted (404) or is immutable (422). Its token is then simply revoked with
+        // the key.
         if let Err(problem) = renewed
             && ![404, 422].contains(&problem.code())
         {

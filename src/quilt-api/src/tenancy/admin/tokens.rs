@@ -22,7 +22,7 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
 
     let replica = call.replica();
     call.api.store.wait_for_first_level().await;
-    // The id of the control plane never changes.
+    // The issuer is the id of the control plane. It never changes, so it can be read before the write.
     let issuer = replica.status().cluster;
 
     let written = call
@@ -46,7 +46,8 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
             let token = new.sign(&signer).map_err(refuse::internal)?;
             let answer = Token { token, expires_at: new.expires_at() };
 
-            // Usually nothing is written: only a new signing key, or the reply to a request with an idempotency key.
+            // The token is not stored. A transaction is needed only to store a new signing key, or the reply to a
+            // request with an idempotency key.
             let plan = if signer.ops.is_empty() && call.idempotency.is_none() {
                 WritePlan::Unchanged(answer)
             } else {

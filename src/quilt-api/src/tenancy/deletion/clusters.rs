@@ -70,8 +70,8 @@ pub(super) fn leave_directory(
     Ok(())
 }
 
-/// Plans the deletion of one cluster. If it is kept, and the tenant then has too much kept, clusters that the tenant
-/// has deleted earlier are deleted for good.
+/// Builds the transaction that deletes one cluster. If the cluster is kept, and the tenant's kept clusters then exceed
+/// `KEPT_MAX` or its storage budget, clusters that the tenant has deleted earlier are deleted for good.
 pub(super) fn plan_deletion(
     api: &Api,
     view: &View,
@@ -109,7 +109,8 @@ pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Rep
     commit(call, |view| {
         let tenant = call.tenant(view)?;
 
-        // `?now=true` also applies to a cluster that is deleted already.
+        // `?now=true` asks for a deletion for good, and also applies to a cluster that is deleted already but still
+        // kept.
         if keep_since.is_none()
             && let Some(kept) = find(call.api, view, &tenant.id, id)?
         {

@@ -45,8 +45,8 @@ impl<T> Kept<T> {
         Compare::at(&self.key, self.revision)
     }
 
-    /// Deletes the record, with a precondition, so that only the first of an undelete, a deletion for good and the
-    /// expiry succeeds.
+    /// Deletes the record, on the precondition that it is unchanged. So if an undelete, a final deletion and the
+    /// record's expiry race, only the first succeeds.
     pub(super) fn remove<A>(&self, change: &mut Change<A>) {
         change.compares.push(self.unchanged());
         change.ops.push(Op::delete(&self.key));
@@ -77,7 +77,8 @@ pub(super) fn list_kept_clusters(api: &Api, view: &View, tenant: &str) -> Result
     read(api, view, &prefix)
 }
 
-/// Goes through `clusters` in order, lets each one stay that still fits into the limits, and returns the rest.
+/// Goes through `clusters` in order, lets each one stay that still fits into `count_left` and `bytes_left`, and returns
+/// those that do not fit.
 pub(super) fn find_excess(
     api: &Api,
     clusters: Vec<Kept<KeptCluster>>,

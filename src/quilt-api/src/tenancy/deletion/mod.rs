@@ -2,8 +2,8 @@
 //!
 //! A deleted cluster leaves the directory of clusters and gets a *mark*, a record which says that its data has to be
 //! dropped. While it also has a *kept* record, the drop waits and the cluster can be undeleted. The kept record expires
-//! by itself. A mark without a kept record is final, so any replica that sees one may drop the data, any number of
-//! times.
+//! by itself. A cluster that has a mark but no kept record is deleted *for good*: that is final, so any replica that
+//! sees it may drop the data, any number of times.
 //!
 //! - `clusters`, `tenants`: the routes that delete, list and undelete.
 //! - `kept`: the kept records.
@@ -43,8 +43,8 @@ fn keep_since(call: &Call<'_>, query: &str) -> Result<Option<u64>, Problem> {
     }
 }
 
-/// Explains a deletion that a full disk has refused. The advice is in the message, because clients that wait for room
-/// show no hint.
+/// Explains a deletion that was refused because a disk is full. The advice is in the error's message instead of its
+/// hint, because clients that wait for free disk space do not show the hint.
 fn explain_full_disk(problem: Problem) -> Problem {
     if !problem.is_disk_full() {
         return problem;

@@ -98,7 +98,8 @@ impl Expiring {
 
 async fn delete_expired(api: &Api, cluster: &Cluster, keep_since: Option<u64>) -> Result<(), Problem> {
     let plan = |view: &View| match directory::find(view, &cluster.id)? {
-        // An undelete removes the expiry.
+        // Check the expiry again, because the cluster may have been deleted and undeleted meanwhile, which removes its
+        // expiry.
         Some(entry) if entry.cluster.expiry.is_some() => {
             plan_deletion(api, view, &entry, keep_since).map(WritePlan::Commit)
         }

@@ -80,14 +80,16 @@ fn remove(view: &View, id: &str, keep_since: Option<u64>, deletion: &mut Deletio
 }
 
 pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Reply, Problem> {
-    // Linearizable, so that the plan has the clusters and keys that were just created through another replica.
+    // Authenticate with a linearizable read, so that the deletion below sees the clusters and keys that were just
+    // created through another replica.
     call.read(|view| call.operator(view)).await?;
     let keep_since = keep_since(call, query)?;
 
     commit(call, |view| {
         let mut deletion = Deletion { compares: call.operator(view)?, ops: Vec::new(), answer: Vec::new() };
 
-        // `?now=true` also applies to a tenant that is deleted already.
+        // `?now=true` asks for a deletion for good, and also applies to a tenant that is deleted already but still
+        // kept.
         let created_at = if let Some(kept) = find(call.api, view, id)?
             && keep_since.is_none()
         {
@@ -100,7 +102,8 @@ pub(crate) async fn delete(call: &Call<'_>, id: &str, query: &str) -> Result<Rep
 
         for cluster in kept::list_kept_clusters(call.api, view, id)? {
             match keep_since {
-                // If this cluster is undeleted meanwhile, the plan has to be repeated to delete it with the tenant.
+                // Require that this deleted cluster is not undeleted meanwhile. If it is, the transaction fails and is
+                // built again, and then deletes the cluster with the tenant.
                 Some(_) => deletion.compares.push(cluster.unchanged()),
                 None => cluster.delete_for_good(&mut deletion),
             }
