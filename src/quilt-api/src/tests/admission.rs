@@ -94,7 +94,8 @@ impl World {
     }
 }
 
-/// A generated name and the uid are fixed before the first question, so each phase is asked once.
+/// A generated name and the uid are chosen before the first question, so the reviewer gets only one question in each
+/// phase.
 #[tokio::test]
 async fn the_kubernetes_api_waits_for_a_reviewer() {
     let world = World::start().await;

@@ -183,7 +183,8 @@ async fn events_name_objects_and_decisions() {
     );
 }
 
-/// Bodies are recorded as the level says, and the first event is recorded before anything is done.
+/// Bodies are recorded as the audit policy's level says. A request's `RequestReceived` event is recorded before the
+/// request is handled.
 #[tokio::test]
 async fn levels_decide_about_bodies() {
     let policy = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules:\n\

@@ -117,7 +117,8 @@ async fn malformed_requests_are_refused_in_order() {
     wrong.refused(405, "METHOD_NOT_ALLOWED");
     assert_eq!(wrong.headers["allow"], "GET, POST");
 
-    // Types are checked before the objects in the path, and those objects before ranges.
+    // The types of the body's fields are checked first, then that the objects in the path exist, and then the ranges of
+    // the fields' values.
     let bad_type = plane.tenant("POST", "/api/clusters/none/workloads", json!({"replicas": "x"})).await;
     bad_type.refused(422, "UNPROCESSABLE_ENTITY");
     let bad_range = json!({"name": "w", "replicas": 0, "command": ["x"]});
@@ -153,7 +154,7 @@ async fn bodies_are_read_as_people_save_them() {
     }
 }
 
-/// A failed registration does not use up the token. The token is checked before the body.
+/// A failed registration of a node does not use up the join token. The token is checked before the body.
 #[tokio::test]
 async fn failed_registrations_use_up_nothing() {
     let plane = Plane::start().await;

@@ -141,7 +141,7 @@ fn examples_match_their_schemas() {
     }
 }
 
-/// The comparison finds undocumented and missing fields, wrong types, and unknown words.
+/// `conforms` finds undocumented and missing fields, wrong types, and unknown enum values.
 #[test]
 fn differences_are_found() {
     let schema = json!({"$ref": "#/components/schemas/Node"});

@@ -235,7 +235,7 @@ async fn credentials_are_limited_to_their_routes() {
         .await
         .expect(200);
 
-    // A valid X-Api-Key takes precedence over a bearer token, but an invalid one does not.
+    // An invalid `X-Api-Key` is ignored in favour of a bearer token. A valid one takes precedence over the token.
     let bearer = format!("Bearer {}", plane.key);
     plane.send("GET", "/api/clusters", &[("X-Api-Key", "qk_bad"), ("Authorization", &bearer)], "").await.expect(200);
     plane.send("GET", "/api/clusters", &[("X-Api-Key", &acme), ("Authorization", &bearer)], "").await.expect(200);

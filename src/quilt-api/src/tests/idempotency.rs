@@ -134,7 +134,8 @@ async fn every_post_can_be_repeated() {
     assert_eq!(records, 15, "one for each request");
 }
 
-/// Errors that depend on the state are repeated even if the state has changed. Other requests are checked again.
+/// An error that depends on the stored state is replayed even if that state has changed. A request that was refused as
+/// invalid or unauthorized is checked again when it is repeated.
 #[tokio::test]
 async fn errors_are_repeated() {
     let plane = Plane::start().await;
@@ -169,7 +170,7 @@ async fn errors_are_repeated() {
     assert!(is_replayed(&tokens.send(&plane, "k").await));
     make.send(&plane, "new").await.expect(201);
 
-    // Errors of the request itself are not recorded.
+    // An error that is caused by an invalid body is not recorded, so the idempotency key stays free.
     let bad = Post::new("/api/clusters", own, json!({"name": "x", "pod_cidr": "nowhere"}));
     bad.send(&plane, "bad").await.refused(400, "VALIDATION_FAILED");
     let missing = Post::new("/api/clusters", own, json!({"name": "x"}));
@@ -188,8 +189,8 @@ async fn errors_are_repeated() {
     }
 }
 
-/// Idempotency keys of different tenants are independent, and all API keys of a tenant share them. A refused request to
-/// the cluster of another tenant leaves no record in that cluster.
+/// Idempotency keys of different tenants are independent, and all API keys of a tenant share them. The reply to a
+/// refused request for another tenant's cluster is not recorded in that cluster.
 #[tokio::test]
 async fn keys_belong_to_principals() {
     let plane = Plane::start().await;

@@ -1,4 +1,5 @@
-//! Tests that join tokens are listed, revoked and limited in number, and end with the key that has created them.
+//! Tests that join tokens are listed, revoked and limited in number, and become invalid when the API key that has
+//! created them is revoked.
 
 use quilt_kube_api::access::authn::secret::Digest;
 use quilt_kube_api::access::authn::token::internal;
@@ -23,7 +24,7 @@ async fn join(plane: &Plane, token: &Value, name: &str) -> u16 {
     plane.try_register("default", text(&token["join_token"]), registration(name)).await.status
 }
 
-/// Returns a token for three nodes, and the id of the key that has created it.
+/// Creates an API key, and with it a join token for three nodes. Returns the token and the id of the key.
 async fn create_with_new_key(plane: &Plane) -> (Value, String) {
     let key = plane.tenant("POST", "/api/keys", json!({"role": "admin"})).await.expect(201);
     let token = plane.send("POST", TOKENS, &[("X-Api-Key", text(&key["api_key"]))], r#"{"max_uses": 3}"#).await;

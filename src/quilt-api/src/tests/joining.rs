@@ -52,7 +52,8 @@ impl World {
         Self { plane, server, cluster }
     }
 
-    /// Runs one round of the leader's loop for joining nodes.
+    /// Runs the leader's periodic check once. It updates `cluster-info`, deletes expired bootstrap tokens, and gives
+    /// subnets to Nodes that have none.
     async fn check(&self) {
         Checker::default().check(&self.server.api().writer).await.expect("checked");
     }
@@ -162,8 +163,9 @@ async fn cluster_info_follows_the_tokens() {
     assert_eq!(world.get(Client::Admin, INFO).await.expect(200)["data"]["kubeconfig"], info["data"]["kubeconfig"]);
 }
 
-/// RBAC decides on the public documents, and no binding opens anything else. A cluster without a bootstrap token looks
-/// like a cluster that does not exist.
+/// RBAC decides whether anonymous clients may read the public documents (`cluster-info` and the OpenID documents), and
+/// no binding lets them read anything else. To them, a cluster without a bootstrap token looks like a cluster that does
+/// not exist.
 #[tokio::test]
 async fn anonymous_clients_reach_only_public_documents() {
     let world = World::start().await;
@@ -322,8 +324,8 @@ async fn nodes_that_join_at_once_get_different_subnets() {
     assert_eq!(subnets.len(), 100);
 }
 
-/// A Node that an earlier release has stored gets a subnet. That may be the subnet of a Node which a controller has
-/// removed.
+/// The leader gives a subnet to a Node that an earlier release has stored without one. It may reuse the subnet of a
+/// Node that was deleted directly in the store, as a controller deletes it.
 #[tokio::test]
 async fn the_leader_corrects_subnets() {
     let world = World::start().await;
@@ -347,7 +349,8 @@ async fn pods_in_new_clusters_tolerate_a_lost_node_for_five_minutes() {
     assert_eq!(world.toleration(&world.cluster).await, json!(7));
 }
 
-/// Until the first keys are stored, both APIs ask for another attempt instead of refusing a key.
+/// Until a new control plane has stored its first admin and API keys, both APIs answer 503, so that the client retries,
+/// instead of refusing the client's key.
 #[tokio::test]
 async fn a_starting_control_plane_refuses_no_key() {
     let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), Replica::memory(ReplicaId(1)).await);

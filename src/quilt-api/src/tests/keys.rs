@@ -47,7 +47,8 @@ async fn keys_and_tenants_are_listed_in_the_order_of_their_creation() {
     }
 }
 
-/// A role grants the same on both APIs: the ClusterRole of its name, and no Secrets for readers.
+/// A key's role grants the same on the Quilt API and the Kubernetes API: the permissions of the ClusterRole with that
+/// name. The role `view` cannot read Secrets.
 #[tokio::test]
 async fn roles_count_on_both_apis() {
     let plane = Plane::start().await;
@@ -163,7 +164,7 @@ async fn keys_are_listed_and_end() {
     let headers = [("X-Api-Key", key.as_str())];
     plane.send("GET", "/api/clusters", &headers, "").await.expect(200);
 
-    // Rewrite the record as it will be in an hour, when it has expired.
+    // Rewrite the key's stored record so that the key has expired, instead of waiting for an hour.
     let record = tenant_range("credentials", "", Digest::from_plain(&key).as_str()).expect("a key");
     let find = |records: Vec<(Key, Value, Revision)>| {
         records.into_iter().find(|(key, ..)| *key == record).map(|(_, value, _)| value)

@@ -89,8 +89,8 @@ async fn the_dry_run_of_an_apply_counts_as_a_read() {
     }
 }
 
-/// A node whose heartbeats keep changing large values in its Node object is counted and then refused. Other nodes are
-/// not.
+/// Heartbeats that keep changing large values in the Node object count against their node's budget, and are refused
+/// once it is used up. Other nodes are not affected.
 #[tokio::test]
 async fn heartbeats_that_write_much_are_counted() {
     let plane = limited(Settings { nodes: 2, ..Settings::for_new_control_plane() }).await;
@@ -108,7 +108,7 @@ async fn heartbeats_that_write_much_are_counted() {
     assert!(statuses.ends_with(&[429; 4]), "{statuses:?}");
 }
 
-/// Nodes have the budget of kubelets, and heartbeats do not count.
+/// A node's agent has the same budget as a kubelet, and ordinary heartbeats do not count against it.
 #[tokio::test]
 async fn nodes_have_the_budget_of_kubelets() {
     let plane = limited(Settings::for_new_control_plane()).await;
@@ -123,8 +123,9 @@ async fn nodes_have_the_budget_of_kubelets() {
     assert_eq!(remaining(&peers), Some("9999"));
 }
 
-/// A new control plane gets its rate limits when its first tenant is created, and restricts the networks of nodes. An
-/// existing control plane, which has that tenant already, gets neither when it is upgraded.
+/// When a new control plane creates its first tenant, it also stores its rate limits and a restriction: it connects to
+/// tenants' nodes only in networks that an operator has named. An existing control plane, which has that tenant
+/// already, gets neither when it is upgraded.
 #[tokio::test]
 async fn existing_control_planes_get_no_limits() {
     let plane = Plane::start().await;

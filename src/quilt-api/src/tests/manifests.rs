@@ -295,7 +295,8 @@ async fn custom_objects_come_with_their_definition() {
     assert_eq!(world.object(path).await, database);
     assert_eq!(world.object(definition).await, before);
 
-    // A kind whose name is in use is not served, so the controller reports the conflict.
+    // The second definition declares a kind that the first already has. So it is stored but not established, and it is
+    // left to the controller to report the conflict.
     let other = DATABASES.replace("databases", "dbs").replace("name: main", "name: other");
     let conflict = world
         .apply(
@@ -308,8 +309,8 @@ async fn custom_objects_come_with_their_definition() {
     assert!(!quilt_values::condition::is_true(&second, "Established"), "{second}");
 }
 
-/// An object in another version can be stored only through the conversion webhook of its definition. In this test that
-/// webhook is not allowed to be called.
+/// A custom object that is not in the storage version can be stored only through the conversion webhook of its
+/// CustomResourceDefinition. In this test the server is not allowed to call that webhook.
 #[tokio::test]
 async fn webhooks_convert_the_objects_of_manifests() {
     let world = World::start().await;
@@ -342,7 +343,7 @@ async fn webhooks_convert_the_objects_of_manifests() {
     }
 }
 
-/// Every Service gets its own address and port, although all are planned at once.
+/// Every Service of a manifest gets its own addresses and node port, although one transaction creates them all.
 #[tokio::test]
 async fn addresses_are_given_once() {
     let world = World::start().await;
@@ -441,8 +442,8 @@ async fn nothing_is_stored_if_one_object_is_invalid() {
     );
 }
 
-/// An existing object is adopted with a warning, but an object of another application is not touched. A strict request
-/// turns warnings into errors.
+/// An existing object that belongs to no application is adopted with a warning, but an object of another application is
+/// not touched. A strict request turns warnings into errors.
 #[tokio::test]
 async fn applications_own_their_objects() {
     let world = World::start().await;
@@ -551,8 +552,8 @@ async fn manifests_are_validated_without_a_cluster() {
     }
 }
 
-/// Text that cannot be read is refused with its place. Manifests that are too large are refused before anything is
-/// written.
+/// A manifest that cannot be parsed is refused with the position of the error. Manifests that are too large are refused
+/// before anything is written.
 #[tokio::test]
 async fn unreadable_manifests_are_refused() {
     let world = World::start().await;
@@ -585,7 +586,8 @@ async fn unreadable_manifests_are_refused() {
     assert_eq!(world.next().view().await.revision(), before);
 }
 
-/// A repeated apply gets the first report, even if it failed. Its key cannot be used for another cluster.
+/// An apply that is repeated with the same idempotency key gets the report of the first apply, even if that failed. The
+/// key cannot be used for another cluster.
 #[tokio::test]
 async fn an_apply_can_be_repeated() {
     let world = World::start().await;
@@ -718,7 +720,7 @@ async fn an_export_can_be_applied_elsewhere() {
     assert_eq!(without["omitted_secrets"], 1);
 }
 
-/// The schema lists built-in kinds and limits.
+/// `/api/k8s/schema` lists the built-in kinds, and the limits on the size of a manifest.
 #[tokio::test]
 async fn the_schema_lists_kinds() {
     let world = World::start().await;

@@ -1,8 +1,8 @@
 //! Tests of the Quilt API with one in-memory replica. This file has their fixture, [`Plane`], and each module tests one
 //! topic.
 //!
-//! There are no controllers and no scheduler. If a test needs placements, [`Plane::place`] writes what they would
-//! write.
+//! There are no controllers and no scheduler. If a test needs placements (the Pods of a workload, as the Quilt API
+//! shows them), [`Plane::place`] writes what the controllers and the scheduler would write.
 
 mod admission;
 mod audit;
@@ -130,7 +130,7 @@ impl Plane {
     pub(crate) async fn start_on(replica: Replica) -> Self {
         serve_heartbeats(&replica);
         replica.serve_requests(|_: ReconcileRequest| async { Ok(Done {}) });
-        // This stand-in for the scheduler says that every workload needs two moves.
+        // This stand-in for the scheduler says that rebalancing any workload takes two moves of Pods.
         replica.serve_requests(|_: SpreadRequest| async { Ok(SpreadReply { moves: 2 }) });
 
         let admin = Secret::generate(SecretKind::AdminKey);
@@ -156,7 +156,7 @@ impl Plane {
         Self { quilt, replica: self.replica.clone(), admin: self.admin.clone(), key: self.key.clone() }
     }
 
-    /// Makes the API do long work on these threads, as a real replica does.
+    /// Makes the API do long work, such as parsing, on `threads`, as a real replica does.
     pub(crate) fn with_parsers(self, threads: tokio::runtime::Handle) -> Self {
         let mut options = options();
         options.parsers = Some(threads);
@@ -251,8 +251,9 @@ impl Plane {
         self.replica.read(Consistency::Linearizable, LONG).await.expect("view")
     }
 
-    /// Writes what controllers and scheduler write for every Workload of `cluster`: a slot in its status for each
-    /// replica, and a Pod for each slot, bound to `node`.
+    /// Writes what controllers and scheduler write for every Workload of `cluster`: an entry in `status.slots` for each
+    /// of the Workload's replicas, and a Pod for each entry, bound to `node`. Without a node, the Pods are
+    /// unschedulable.
     pub(crate) async fn place(&self, cluster: &str, node: Option<&Joined>) {
         let view = self.view().await;
         let node = node.map(|node| NODES.by_uid(&view, cluster, &node.id).expect("read").expect("node"));

@@ -60,7 +60,7 @@ impl Running {
         one["status"].clone()
     }
 
-    /// Reports a state of the placement from the old node. Returns the HTTP status.
+    /// Reports a state of the placement as the agent of its first node, `old`. Returns the HTTP status.
     async fn report(&self, state: &str) -> u16 {
         let path = format!("placements/{}/report", self.placement["id"].as_str().expect("id"));
         let body = json!({"state": state, "container_id": "ctr-old"});
@@ -80,7 +80,7 @@ impl Running {
         self.plane.make(PODS, &self.cluster, pod).await;
     }
 
-    /// Binds the replacement to `node`, as the scheduler does.
+    /// Binds the Pod that `replace` has created to `node`, as the scheduler does, and marks the former Pod as deleted.
     async fn bind(&self, node: &str) {
         for mut pod in self.plane.pods(&self.cluster).await {
             if pod.name() == "new" {

@@ -30,8 +30,8 @@ async fn join(plane: &Plane, cluster: &str, token: &str, node: Value) -> bool {
     plane.try_register(cluster, token, node).await.status == 201
 }
 
-/// The planted bug: that the join token has a use left is checked before the transaction that registers the node, and
-/// the use is counted after that transaction.
+/// Like `join`, but with the planted bug: it checks that the join token has a use left before the transaction that
+/// registers the node, and counts the use only after that transaction.
 async fn join_in_steps(plane: &Plane, cluster: &str, token: &str, node: Value) -> bool {
     let view = plane.view().await;
     let now_ms = plane.replica.cluster_time_ms();
@@ -39,7 +39,7 @@ async fn join_in_steps(plane: &Plane, cluster: &str, token: &str, node: Value) -
         return false;
     };
 
-    // Joining with a private token simulates a transaction that does not depend on the shared token.
+    // Register with a fresh token, to simulate a transaction that does not check the token that all nodes share.
     let own = plane.join_token(cluster, 1).await;
     let admitted = join(plane, cluster, &own, node).await;
 

@@ -305,7 +305,8 @@ async fn pods_come_with_their_policies() {
     assert_eq!(ended["pods"], json!({"db": null}));
 }
 
-/// The long poll that watches for changes on behalf of all polls ends first, and another poll takes over the watch.
+/// Of a cluster's waiting long polls, one watches the store on behalf of all. Here that poll ends first, so another
+/// poll has to take over the watch.
 #[tokio::test]
 async fn every_waiting_node_is_woken() {
     let mut agent = Agent::start().await;

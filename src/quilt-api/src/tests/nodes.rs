@@ -165,7 +165,7 @@ async fn capital_letters_make_another_name() {
     }
 }
 
-/// An agent learns from each response which CA file is current, and reports the one that it has.
+/// An agent learns the SHA-256 of the current CA file from each response, and reports that of its own CA file.
 #[tokio::test]
 async fn agents_report_their_ca() {
     let plane = Plane::start().await;
@@ -228,7 +228,7 @@ async fn heartbeats_and_drain() {
     }
     assert_eq!(plane.view().await.revision(), before, "an unchanged heartbeat is no write");
 
-    // A change also updates the heartbeat time in the Node, which a new leader uses.
+    // A heartbeat that changes something also updates `lastHeartbeatTime` in the Node, which a new leader uses.
     let stored = async || NODES.by_uid(&plane.view().await, &id, &node.id).expect("read").expect("node").value;
     let mut silent = stored().await;
     silent["status"]["conditions"][0]["lastHeartbeatTime"] = json!("2026-01-01T00:00:00Z");
@@ -268,7 +268,7 @@ async fn heartbeats_and_drain() {
     assert_eq!(state().await, "not_ready", "the last reported state");
     let uncordoned = NODES.by_uid(&plane.view().await, &id, &node.id).expect("read").expect("node");
     let spec = &uncordoned.value["spec"];
-    // The node controller would taint the node as not ready, but does not run here.
+    // Expect no taints at all, because the node controller, which would taint the node as not ready, does not run here.
     assert!(spec["unschedulable"].is_null(), "{spec}");
     assert!(spec["taints"].is_null(), "{spec}");
 
@@ -379,7 +379,7 @@ async fn agents_report_events_of_their_pods() {
         .refused(401, "UNAUTHORIZED");
 }
 
-/// A cordon does not change the state. Taints and GPUs are shown as reported.
+/// A cordon does not change the node's `state`. Taints and GPUs are shown as the agent has reported them.
 #[tokio::test]
 async fn cordon_taints_and_devices() {
     let plane = Plane::start().await;
@@ -560,7 +560,7 @@ async fn a_copied_host_changes_nothing_and_is_refused() {
 
     let original = json!({"id": "a"});
     let copy = json!({"id": "b", "is_waiting": true});
-    // The server remembers the second heartbeat as one that changes nothing.
+    // Send the heartbeat twice, so that the server remembers it as a heartbeat that changes nothing.
     for _ in 0..2 {
         beat(original.clone(), "10.0.0.4").await.expect(200);
     }

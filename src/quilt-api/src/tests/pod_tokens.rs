@@ -88,7 +88,8 @@ async fn agents_get_the_tokens_of_their_pods() {
     assert!(matches!(decision, Decision::Rejected { .. }), "a write that relied on the token was committed");
 }
 
-/// After a rotation both keys are valid. Retiring the old one ends its tokens, and gives Secrets new ones.
+/// After the signing key was rotated, tokens of the old key are still valid. Retiring (deleting) the old key
+/// invalidates its tokens, and gives service-account token Secrets new tokens.
 #[tokio::test]
 async fn keys_are_rotated_and_retired() {
     let plane = Plane::start().await;
@@ -130,7 +131,7 @@ async fn keys_are_rotated_and_retired() {
     assert!(is_valid(&token(&secret().await)).await);
     plane.operator("DELETE", &format!("{path}/{first}"), Value::Null).await.refused(404, "NOT_FOUND");
 
-    // The key in use is replaced before it is retired.
+    // Retiring the key that currently signs first creates a new key to replace it.
     plane.operator("DELETE", &format!("{path}/{}", second.as_str().expect("an id")), Value::Null).await.expect(200);
     let keys = plane.operator("GET", &path, Value::Null).await.expect(200);
     assert_eq!(keys["keys"].as_array().map(Vec::len), Some(1));

@@ -1,5 +1,8 @@
 //! Tests writes that race with other writes, or that fail when they are committed: too large, in a deleted cluster, or
 //! with an unknown outcome.
+//!
+//! To *plan* a write is to read the state and build a transaction from it. The transaction's *compares* are its
+//! preconditions. If one fails at the commit, the write is planned again.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -88,8 +91,8 @@ async fn write_in_deleted_cluster(now: bool) {
     assert_eq!(agent, Code::Unauthorized);
 }
 
-/// A write that conflicts with others until its last attempt gets the error that the new state implies. Only if the
-/// state implies none does it get a general error.
+/// A write that conflicts with other writes in all of its 64 attempts is planned once more. If that planning fails, the
+/// client gets its error. Otherwise the client gets the same general error as when there is no leader.
 #[tokio::test]
 async fn the_last_conflict_gets_a_specific_error() {
     let plane = Plane::start().await;
@@ -134,7 +137,8 @@ async fn objects_over_the_limit_are_too_large() {
         json!({"metadata": {"name": "p", "namespace": "default", "annotations": {"a": "x".repeat(fill)}},
             "spec": {"nodeName": "n", "containers": [{"name": "main", "image": "i"}]}})
     };
-    // The Pod leaves room for its uid and creation time, but none for a message.
+    // The Pod is so close to the size limit that its uid and creation time still fit, but the message of the agent's
+    // report does not.
     let fill = OBJECT_BYTES_MAX - canonical::encode(&pod(0)).bytes.len() - 120;
     let uid = plane.make(PODS, &id, pod(fill)).await;
 
@@ -151,8 +155,8 @@ fn a_stopped_replica_reports_no_outcome() {
     }
 }
 
-/// The controller of a large workload can write the workload's status during every request to the scheduler. That must
-/// not make a rebalance fail.
+/// A rebalance asks the scheduler how many Pods to move. The controller of a large workload may write the workload's
+/// status during each such request, and that must not make the rebalance fail.
 #[tokio::test]
 async fn a_workload_whose_status_keeps_changing_is_rebalanced() {
     let plane = Plane::start().await;

@@ -495,7 +495,7 @@ async fn values_out_of_range_are_refused() {
     world.plane.send("POST", unknown, &headers, registration("x").to_string()).await.refused(401, "UNAUTHORIZED");
 
     assert_eq!(world.plane.view().await.revision(), before, "something was stored");
-    // None of these requests used up the token.
+    // None of these requests has cost the join token one of its five uses.
     for name in ["1", "2", "3", "4", "5"] {
         world.plane.try_register(&world.node.cluster, &world.join, registration(name)).await.expect(201);
     }

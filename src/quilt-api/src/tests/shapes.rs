@@ -76,7 +76,7 @@ async fn tenants_and_clusters() {
 
     let made =
         plane.operator("POST", "/api/admin/tenants", with_unknown_field(json!({"name": "acme"}))).await.expect(201);
-    // The id is needed to revoke the key.
+    // The response includes `key_id`, because that is needed to revoke the key.
     let shown = json!({"tenant_id": "string", "name": "string", "api_key": "string", "key_id": "string"});
     assert_eq!(shape(&made), shown);
 
@@ -164,7 +164,7 @@ async fn nodes_and_workloads() {
 
     let beaten = with(node(), "last_heartbeat_at", json!("int"));
     let list = plane.tenant("GET", &format!("{path}/nodes"), Value::Null).await.expect(200);
-    // Both nodes were created within a second, so their order is undefined.
+    // Find the node by its name: both nodes were created within a second, so their order is undefined.
     let nodes = list["nodes"].as_array().expect("nodes");
     let silent = nodes.iter().find(|one| one["name"] == "b").expect("listed");
     assert_eq!(nodes.len(), 2, "it has sent no heartbeat");

@@ -116,7 +116,8 @@ async fn a_kept_cluster_is_gone_like_a_dropped_one() {
         let ends = async {
             tokio::join!(watch.into_body().collect(), plane.send("GET", &path, &known, ""), delete(plane, id, query))
         };
-        // The limit is below the time after which the watch and the long poll would notice the deletion anyway.
+        // This timeout is shorter than the time after which the watch and the long poll would notice the deletion
+        // without being woken.
         let (events, _, deleted) = tokio::time::timeout(Duration::from_secs(28), ends).await.expect("all have ended");
         assert_eq!(deleted.expect(200), json!({"success": true}));
         assert_eq!(events.expect("a body").to_bytes(), "");
@@ -132,8 +133,8 @@ async fn a_kept_cluster_is_gone_like_a_dropped_one() {
     }
 }
 
-/// The cluster's name, its share of the budget, the tenant's minimum Pod Security level, the root key and the CA have
-/// all changed while the cluster was deleted.
+/// While the cluster is deleted, another cluster takes its name and uses up the tenant's limit on clusters. The
+/// tenant's minimum Pod Security level, the root key (which encrypts stored Secrets) and the CA change too.
 #[tokio::test]
 async fn a_cluster_comes_back_under_the_present_rules() {
     let plane = &Plane::start().await;
@@ -194,7 +195,8 @@ async fn a_tenant_comes_back_without_what_it_had_lost_before() {
     delete(plane, &earlier, "?now=true").await.refused(404, "NOT_FOUND");
     assert!(list_deleted(plane).await.is_empty());
 
-    // More clusters than the default budget allows, and more than are kept when they are deleted one by one.
+    // Create 101 clusters: more than a new tenant's default limit allows, and more than the `KEPT_MAX` that are kept
+    // when clusters are deleted one by one.
     operator("PATCH", "/budget", json!({"clusters": 101})).await.expect(200);
     let mut ids = Vec::new();
     for number in 0..101 {
@@ -260,8 +262,9 @@ async fn creating_and_deleting_in_a_loop_keeps_a_bounded_amount() {
     assert!(is_dropped(plane, &last).await);
 }
 
-/// Whichever request comes first, a cluster is either back with its data or gone with it. The sweep, which drops the
-/// data of deleted clusters, may act on any earlier state, as it does on a former leader.
+/// An undelete races with the end of the day for which a deleted cluster is kept, and with a permanent deletion
+/// (`?now=true`). Whichever comes first, the cluster is either back with its data or gone with it. The sweep, which
+/// drops the data of deleted clusters, may act on any earlier state, as it does on a former leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undelete_races_with_the_end_of_the_day_and_with_now() {
     let plane = &Plane::start().await;

@@ -1,5 +1,8 @@
 //! Tests volume backups: which restic repositories a node may access, when it gets a backup task, and what its reports
 //! change. The submodules test the other aspects of backups.
+//!
+//! The backups of each PersistentVolumeClaim are in a *repository* of the backup tool restic, which nodes reach through
+//! the Quilt API. A *task* tells a node to work on a repository, for example to take or verify a backup.
 
 mod catalog;
 mod customer;

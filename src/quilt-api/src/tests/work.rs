@@ -44,7 +44,8 @@ async fn cost_is_independent_of_other_nodes() {
     let (node, pods) = busy_node(&plane, &cluster).await;
 
     let costs = async |state: &str| {
-        // The first request after changes on other nodes updates the index, so it is not measured.
+        // The first request after changes on other nodes updates the replica's in-memory index of Pods, so it is not
+        // measured.
         plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
         parsed_objects::take();
         let list = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
@@ -115,8 +116,8 @@ async fn polls_wake_only_for_relevant_changes() {
     }
 }
 
-/// A poll for a list that the agent already has reads only the agent's Node. Every change of the list is still seen by
-/// the next poll.
+/// A poll for a list of placements that the agent already has reads only the agent's Node. Every change of the list is
+/// still seen by the next poll.
 #[tokio::test]
 async fn known_lists_are_not_built_again() {
     let plane = Plane::start().await;
@@ -192,8 +193,9 @@ async fn heartbeats_do_not_wait_for_lists_to_be_built() {
     threads.shutdown_background();
 }
 
-/// The status of a Pod's owner changes with every Pod on any node. Such a change costs a poll one read of the owner,
-/// however many Pods the node has. Each change of an owner that affects the list is still seen.
+/// The status of a Pod's owner, such as a Deployment, changes with each of its Pods on any node. Such a change costs a
+/// poll one read of the owner, however many Pods the node has. Each change of an owner that affects the agent's list of
+/// placements is still seen.
 #[tokio::test]
 async fn the_status_of_an_owner_builds_no_list() {
     let plane = Plane::start().await;

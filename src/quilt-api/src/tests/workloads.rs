@@ -1,5 +1,7 @@
 //! Tests workloads and placements: scaling, names, Kubernetes objects shown as workloads, the lists that agents poll,
 //! and the termination of Pods.
+//!
+//! A *placement* is the Quilt API's view of one Pod of a workload.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -105,7 +107,8 @@ async fn placements_have_the_ids_of_their_gpus() {
     }
 }
 
-/// The response does not wait for the timeout if all Pods are known to be unschedulable.
+/// The response to the creation of a workload waits for the scheduler, but not until the timeout if all Pods are known
+/// to be unschedulable.
 #[tokio::test]
 async fn an_unschedulable_workload_does_not_wait() {
     // The wait for the scheduler times out only after an hour, so an earlier response has not waited for the timeout.
@@ -228,8 +231,9 @@ async fn deployments_are_shown_as_workloads() {
     assert_eq!(plane.tenant("GET", &path, Value::Null).await.expect(200), json!({"workloads": []}));
 }
 
-/// If an agent reports the end of deleted Pods, they stay in its list as terminating until it does. For any other
-/// agent, deleted Pods disappear from the list at once, and the agent's poll removes them.
+/// If an agent has registered with `pod_agent`, its deleted Pods stay in its list as terminating until it reports that
+/// they have stopped. For any other agent, deleted Pods disappear from the list at once, and the agent's poll removes
+/// them from the store.
 #[tokio::test]
 async fn deleted_pods_are_removed_through_their_agent() {
     let plane = Plane::start().await;

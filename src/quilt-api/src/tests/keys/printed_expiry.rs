@@ -27,7 +27,8 @@ async fn set_field(plane: &Plane, key: &Key, field: &str, value: Value) {
     write(plane, put_record(key, &record)).await;
 }
 
-/// Creates an API key that is valid for a day of cluster time. Returns its secret, and the key of its record.
+/// Creates an API key that is valid for a day of cluster time. Returns its secret, and the store key under which it is
+/// recorded.
 async fn create_key(plane: &Plane) -> (String, Key) {
     let created = plane.tenant("POST", "/api/keys", json!({"ttl_secs": 86_400})).await.expect(201);
     let secret = text(&created["api_key"]);
@@ -76,7 +77,8 @@ async fn nothing_outlives_the_printed_expiry_of_its_creator() {
     }
 }
 
-/// The record of an earlier release has only the time of its creation.
+/// Also covers a token that an earlier release has stored. Its record has no `expires_at`, so the expiry is derived
+/// from `created_at`.
 #[tokio::test]
 async fn join_tokens_end_at_their_printed_expiry() {
     let plane = Plane::start().await;

@@ -16,7 +16,8 @@ fn text<'a>(answer: &'a Value, field: &str) -> &'a str {
     answer[field].as_str().expect("a text")
 }
 
-/// Keys, the keys that those create, and their join tokens expire with the first credential, and are revoked with it.
+/// The keys that a short-lived credential creates, the keys that those create, and their join tokens all expire with
+/// that credential, and are revoked with it.
 #[tokio::test]
 async fn what_a_short_lived_credential_creates_ends_with_it() {
     let plane = Plane::start().await;
@@ -56,8 +57,9 @@ async fn what_a_short_lived_credential_creates_ends_with_it() {
     }
 }
 
-/// A key that does not expire creates keys that outlive it, so that it can be replaced. A token cannot get those keys
-/// by repeating the request, and chains of short-lived keys are limited.
+/// A key that does not expire creates keys that outlive it, so that it can be replaced. A tenant token cannot get those
+/// keys by repeating the request with the same idempotency key. A chain of short-lived keys, each created by the one
+/// before, has a maximum length.
 #[tokio::test]
 async fn only_a_lasting_key_creates_lasting_keys() {
     let plane = Plane::start().await;

@@ -1,5 +1,7 @@
 //! Tests that the export of an application contains the fields that users have applied, and none that the cluster has
 //! added.
+//!
+//! An *application* is the named set of objects that were applied together from a manifest.
 
 use quilt_kube_api::store::{PODS, ResourceKind, StoredObject};
 use quilt_objects::codec::record::put_back;
@@ -88,7 +90,8 @@ impl World {
         self.next().replica.propose(Txn::new(vec![], vec![Op::from(put_back(&object))]), LONG).await.expect("written");
     }
 
-    /// Binds the claim and places the Pod.
+    /// Binds the PersistentVolumeClaim `books` to its volume and the Pod `p` to a node, as controllers and scheduler
+    /// would.
     async fn bind(&self) {
         let key = |resource, namespace| Key::new(&self.cluster, "", resource, namespace, "books").expect("a key");
 

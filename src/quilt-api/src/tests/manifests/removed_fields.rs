@@ -80,7 +80,8 @@ async fn a_secret_of_an_earlier_release_is_unchanged() {
     assert_eq!(world.object(SECRET).await, before, "{again}");
 }
 
-/// After the second manifest, the object is the same as if that manifest had created it.
+/// After a manifest with fewer fields is applied, the object's spec is the same as if that manifest had created it. So
+/// the defaults of the removed fields are removed too.
 #[tokio::test]
 async fn fields_go_with_their_defaults() {
     let mut full = deployment();
@@ -113,7 +114,8 @@ async fn fields_go_with_their_defaults() {
     }
 }
 
-/// Removing a shared field from the manifest is how `replicas` is handed to an autoscaler, or a field to an operator.
+/// A field that another field manager also owns stays when it is removed from the manifest. That is how `replicas` is
+/// handed to an autoscaler, or a field to a Kubernetes operator.
 #[tokio::test]
 async fn a_field_stays_while_an_autoscaler_or_another_applier_has_it() {
     let world = World::start().await;

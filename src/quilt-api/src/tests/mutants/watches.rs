@@ -133,8 +133,8 @@ async fn events(mut body: Body) -> Vec<(String, Value)> {
     received
 }
 
-/// Returns the names that a client holds after `events`. Fails unless the initial state is marked as complete exactly
-/// when the client holds `at_first`.
+/// Returns the names that a client holds after `events`. Fails unless a bookmark marks the end of the initial state,
+/// and the client holds exactly the names `at_first` at that bookmark.
 fn follow(events: &[(String, Value)], at_first: &BTreeSet<String>) -> Result<BTreeSet<String>, String> {
     let mut held = BTreeSet::new();
     let mut complete = false;
@@ -213,25 +213,25 @@ async fn a_watch_leads_to_what_a_list_has() {
     assert_eq!(find_violation(None).await, None);
 }
 
-/// A client would delete the objects that it has not received yet.
+/// With this bug, a client would take the objects that it has not received yet for deleted.
 #[tokio::test]
 async fn an_early_end_of_the_initial_state_is_caught() {
     assert_caught(Bug::InitialEndEarly, "initial-events bookmark too early", "InitialEvents").await;
 }
 
-/// A client would wait forever for the end of the initial state.
+/// With this bug, a client would wait forever for the end of the initial state.
 #[tokio::test]
 async fn a_missing_end_of_the_initial_state_is_caught() {
     assert_caught(Bug::InitialEndMissing, "initial-events bookmark missing", "InitialEvents").await;
 }
 
-/// A client would keep an object that no longer matches.
+/// With this bug, a client would keep an object that no longer matches its selector.
 #[tokio::test]
 async fn an_object_that_leaves_a_selector_unnoticed_is_caught() {
     assert_caught(Bug::LeavingNotSent, "object leaving a selector not sent as DELETED", "Transition").await;
 }
 
-/// A client would get changes again that its list already has.
+/// With this bug, a client would get changes again that its list already has.
 #[tokio::test]
 async fn a_watch_that_starts_too_early_is_caught() {
     assert_caught(Bug::StartTooEarly, "delivery below the list revision", "ListThenWatch").await;

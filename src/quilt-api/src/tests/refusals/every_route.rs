@@ -36,7 +36,8 @@ async fn foreign_clusters_do_not_exist() {
     }
 }
 
-/// Every route refuses an unknown consistency, and every POST a malformed idempotency key.
+/// Every route refuses an unknown value of the query parameter `consistency`, and every POST a malformed idempotency
+/// key.
 #[tokio::test]
 async fn malformed_options_are_refused() {
     let world = World::start().await;

@@ -27,7 +27,7 @@ async fn roles_decide_on_every_route() {
 
             if role < needed {
                 let before = world.plane.view().await.revision();
-                // The broken body is not read.
+                // The body is invalid JSON, to show that the role is checked before the body is read.
                 let refused = world.send(case, &[("X-Api-Key", &key)], "{").await;
                 assert_eq!(refused.status, 403, "{what}: {}", refused.body);
                 refused.refused(403, "FORBIDDEN");

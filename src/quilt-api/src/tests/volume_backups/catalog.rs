@@ -18,7 +18,8 @@ async fn upload_snapshot(customer: &Customer, content: &'static [u8], query: &st
     file.replace("snapshots/", "")
 }
 
-/// Sends a node's report about a task. Returns the volume's status after it.
+/// Sends a node's report about a backup task, such as taking or verifying a backup. Returns the volume's status after
+/// the report.
 async fn report(customer: &Customer, report: Value) -> VolumeStatus {
     customer.plane.agent(&customer.node, "POST", "volumes/pvc-data/report", report).await.expect(200);
     let volume = PERSISTENT_VOLUMES.get(&customer.plane.view().await, &customer.node.cluster, "", "pvc-data");
@@ -45,8 +46,8 @@ async fn a_backup_keeps_its_facts_when_its_files_are_copied() {
     assert_eq!(customer.list("").await, before);
 }
 
-/// A backup comes from a copy of the control plane if its epoch is neither the current one nor a predecessor of it. The
-/// current epoch is first 1 and then a successor of 1; this control plane has never been in the epoch 2.
+/// A backup comes from a copy of the control plane if its epoch is neither the current one nor a predecessor of it.
+/// Here the control plane is in the epoch 1 and then in the epoch 3, and has never been in the epoch 2.
 #[tokio::test]
 async fn only_the_backups_of_other_epochs_are_those_of_copies() {
     let mut customer = Customer::start().await;

@@ -309,8 +309,8 @@ async fn a_round_expires_or_purges_only_so_many_files_of_a_tenant() {
         customer.put_in_trash(&format!("data/{number}"), 30);
     }
 
-    // The other three files are the backup, its entry in the catalog, and the file that says which namespace owns the
-    // directory.
+    // One round deletes half of the files in the trash. Three other files stay too: the backup, its entry in the
+    // catalog (the list of backups), and the file that says which namespace owns the directory.
     customer.sweep(0).await;
     assert_eq!(customer.store.count_paths_with(&customer.node.cluster), FILES_PER_ROUND + 3);
 
@@ -441,7 +441,8 @@ async fn an_unreadable_owner_causes_no_further_measurement() {
     let mut leader = Leader::new(&customer);
     assert!(leader.fails_after(0).await);
 
-    // This file bypasses the tenant's accounting, so it is counted only when the sweep measures the bucket.
+    // This file is written directly to the bucket, so it counts towards the tenant's usage only when the sweep measures
+    // the bucket.
     customer.put_in_trash("data/uncounted", 0);
     for (seconds, files) in [(60, 3), (3_600, 4)] {
         assert!(leader.fails_after(seconds).await);

@@ -183,7 +183,8 @@ async fn a_failed_verification_is_an_alarm_at_once() {
     let failed = json!({"backed_up_at": START, "maintenance": {"is_failed": true}});
     let damaged = json!({"backed_up_at": START, "is_damaged": true});
 
-    // Without a backup schedule, the repository would never be verified again, so nothing would end the alarm.
+    // Without a backup schedule, a failed verification raises no alarm, because the claim's backups would never be
+    // verified again, so nothing would end the alarm. Known damage raises the alarm in any case.
     for (every, status, expected) in
         [("1h", &failed, 1), ("1h", &damaged, 1), ("off", &failed, 0), ("off", &damaged, 1)]
     {
