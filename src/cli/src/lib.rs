@@ -188,7 +188,7 @@ fn run_command(servers: Servers) -> anyhow::Result<()> {
         cli.check()?;
         require_data(data_dir)?;
         if matches!(cli.command, Command::Server(_)) {
-            quilt_host::restart::program::check_data_level(data_dir)?;
+            restart::program::check_data_level(data_dir)?;
         }
         return Ok(());
     }
