@@ -33,13 +33,14 @@ const SETTINGS: Settings = Settings {
 /// webhook.
 pub(crate) struct SchedulingAttempt {
     pub(crate) reviews: Reviews,
-    /// The timestamp for conditions. A new timestamp would change the request, and the webhook would have to be asked
-    /// again.
+    /// The timestamp for the Pod's conditions. It stays the same during the attempt, because a new timestamp would
+    /// change the admission request, and the webhook would have to be asked again.
     pub(crate) now: Timestamp,
     /// The first explanation of why no node takes the Pod. It is reused because in a busy cluster the text changes
     /// faster than a webhook answers, and each new text would need a new review.
     pub(crate) explanation: Option<String>,
-    /// Why admission has refused the Pod's node. Only the Pod's condition is then left to write.
+    /// Why admission has refused to bind the Pod to the chosen node. The attempt then only writes this reason into the
+    /// Pod's condition.
     pub(crate) failure: Option<String>,
 }
 

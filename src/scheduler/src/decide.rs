@@ -25,7 +25,8 @@ pub enum Decision {
 pub struct Refusal {
     /// The reason of each node, oldest node first.
     pub nodes: Vec<Rejection>,
-    /// Why the Pod cannot use one of its claims. It is the reason of each node that the earlier filters let pass.
+    /// Why the Pod cannot use one of its PersistentVolumeClaims. Every node that passes the filters before the volume
+    /// filter is refused with this reason.
     pub claim_problem: Option<String>,
 }
 
@@ -88,8 +89,8 @@ pub fn refuse(
     check(&Candidate { pod, node, ledger, others: &OtherObjects::for_pod(snapshot, pod, without) })
 }
 
-/// Finds the node for `pod`. A Pod that is moved to spread its owner's Pods goes only to a node that improves the
-/// spread.
+/// Finds the node for `pod`. A Pod that replaces another in order to spread its owner's Pods more evenly goes only to a
+/// node that improves the spread.
 #[must_use]
 pub fn decide(snapshot: &Snapshot, pod: &Pod) -> Decision {
     let search = Search::new(snapshot, pod);

@@ -33,9 +33,9 @@ pub(crate) struct Order {
     zones: BTreeMap<Arc<str>, usize>,
 }
 
-/// A group of nodes with the same zone, readiness and taints. A node's zone, readiness or taints may exclude many Pods.
-/// Such a node stays empty, and in a single order by usage it would always be examined first. The nodes of a group also
-/// have a similar size, since a large Pod changes the usage of a small node more.
+/// A group of nodes with the same zone, readiness and taints. These properties may exclude many Pods from a node. Such
+/// a node stays empty, so if all nodes were in a single order by usage, every decision would examine it first, in vain.
+/// The nodes of a group also have a similar size, since a large Pod changes the usage of a small node more.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeGroup {
     /// Empty for nodes without a zone.
@@ -59,8 +59,9 @@ pub enum GroupVisit {
 /// The sort key of a node within its group: its usage, its placements, its creation and its name.
 type SortKey = (i64, u32, Revision, Arc<str>);
 
-/// A Bloom filter of labels with their values. Nodes that selectors ask for fill up faster than the rest, and so come
-/// late in the order. The filter skips most nodes that do not match without reading their labels.
+/// A Bloom filter of labels with their values. Nodes that match the `nodeSelector` of many Pods fill up faster than the
+/// rest, and so come late in the order. The filter lets a search skip most of the other nodes without reading their
+/// labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LabelFilter(u128);
 

@@ -46,8 +46,8 @@ pub struct Pod {
     pub spreads: bool,
     /// The Pod's index among its owner's Pods, once assigned.
     pub replica_index: Option<u32>,
-    /// `spec.priority`. A running Pod of an earlier release may have a priority class but no value. It gets the highest
-    /// priority, so that it is not evicted for Pods that may be less important.
+    /// `spec.priority`. A running Pod that an earlier release of quiltd created may name a priority class but have no
+    /// value. It gets the highest priority, so that it is not evicted for Pods that may be less important.
     pub priority: i64,
 }
 
@@ -57,7 +57,7 @@ pub struct Template {
     pub owner: Option<Arc<Owner>>,
     pub labels: Arc<Labels>,
     pub requests: Arc<Resources>,
-    /// The CPU and memory that scores count for the Pod.
+    /// The CPU and memory that the scoring of nodes counts for the Pod, with defaults for what it does not request.
     pub footprint: Footprint,
     pub tolerations: Arc<[Toleration]>,
     /// The labels that the Pod's node must have.

@@ -49,7 +49,7 @@ struct Demand {
     pod: Pod,
     /// Whether other Pods affect these Pods only through the resources that they use on a node.
     is_independent: bool,
-    /// The number of the snapshot's last change that is included.
+    /// The sequence number of the snapshot's last change that `reasons` reflects.
     seen: u64,
     /// How many nodes had been removed by then.
     removed: u64,
@@ -81,7 +81,8 @@ impl Refusals {
         let cached = cached_at.and_then(|place| self.demands.remove(place));
         if let Some(mut demand) = cached
             && demand.removed == snapshot.removed_nodes()
-            // If the Pods depend on other Pods, any change may affect all nodes.
+            // If the Pods depend on other Pods, use the cache only while the snapshot is unchanged, because any change
+            // may affect all nodes.
             && (demand.is_independent || demand.seen == snapshot.last_change())
         {
             demand.check_changed(snapshot);

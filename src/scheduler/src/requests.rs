@@ -11,7 +11,8 @@ use serde_json::Value;
 
 use crate::resources::{Footprint, Resources};
 
-/// The amounts that scores count for a container that requests no CPU or no memory: a tenth of a CPU, and 200 MiB.
+/// The amounts that the scoring of nodes assumes for a container that requests no CPU or no memory: a tenth of a CPU,
+/// and 200 MiB.
 const UNREQUESTED: Footprint = Footprint { cpu: 100, memory: 200 << 20 };
 
 pub(crate) struct Requests<'a> {
@@ -52,7 +53,7 @@ impl Requests<'_> {
         taken
     }
 
-    /// Returns the CPU and memory that scores count for the Pod.
+    /// Returns the CPU and memory that the scoring of nodes counts for the Pod.
     pub(crate) fn footprint(&self) -> Footprint {
         let sum = self.sum(|container| {
             let mut requested = container.resources.as_ref().map(RawResources::requested).unwrap_or_default();

@@ -18,8 +18,8 @@ pub struct Resources {
     others: BTreeMap<String, i64>,
 }
 
-/// The CPU and memory that scores count for Pods. Unlike with requests, a Pod that requests nothing counts with a
-/// default.
+/// The CPU and memory that the scoring of nodes counts for Pods. It equals their requests, except that a container
+/// without a request counts with a default amount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Footprint {
     /// Thousandths of a CPU.

@@ -46,8 +46,8 @@ impl<'a> Search<'a> {
 
     /// Returns the node to which the Pod goes, or `None` if no node takes it.
     pub(crate) fn node(&self) -> Option<&'a Node> {
-        // Other Pods were evicted from the nominated node for this Pod, so it goes nowhere else if it fits there by
-        // now.
+        // Try the nominated node first. Other Pods were evicted from it for this Pod, so the Pod goes nowhere else if
+        // it fits there by now.
         let nominated = self.pod.nomination().and_then(|node| self.snapshot.node(node));
         if let Some(node) = nominated.filter(|node| self.refuse(node, &self.ledger(node)).is_none()) {
             return Some(node);
@@ -116,7 +116,7 @@ impl<'a> Search<'a> {
             if best.as_ref().is_none_or(|(lowest, _)| rank < *lowest) {
                 best = Some((rank, node));
             }
-            // In a large cluster this is mostly the first node.
+            // Stop at a node that no later node can beat. In a large cluster that is mostly the first node.
             if is_unbeatable(&costs, home, node) {
                 break;
             }
@@ -156,7 +156,8 @@ impl<'a> Search<'a> {
         let mut skipped = 0;
         for node in named.chain(anywhere).filter(|node| affinity::permits(self.pod, node)) {
             let met = soft_rules.met_by(self.pod, node);
-            // Once better nodes are known, a few worse nodes are enough for the comparison.
+            // Skip a node that meets the preferences worse than the best so far, once a few such nodes have been scored
+            // for comparison.
             if good > 0 && met < best && worse >= ENOUGH / 2 && !soft_rules.needs_full_search {
                 skipped += 1;
                 if found.len() + skipped >= compared_max {
@@ -203,8 +204,9 @@ impl<'a> Search<'a> {
 type Rank<'a> = ([u64; COSTS.len()], Revision, &'a str);
 
 /// Whether no node that is examined later can have lower costs than these. The node of the replaced Pod (`home`) is
-/// examined first. All other nodes are equal in the first of `COSTS`, and are examined in the order of the last of
-/// `COSTS` and then of their creation.
+/// examined first, and wins the most important cost, `Staying`. All other nodes are equal in that cost, and are
+/// examined in the order of the last cost, `Load`, and then of their creation. So the first node whose other costs are
+/// all 0 is the best.
 fn is_unbeatable(costs: &[u64; COSTS.len()], home: Option<&str>, node: &Node) -> bool {
     let [_staying, between @ .., _load] = costs;
     home == Some(node.name.as_str()) || between.iter().all(|cost| *cost == 0)

@@ -24,7 +24,7 @@ use quilt_values::labels::Labels;
 pub struct NodeLedger {
     /// Requests of Pods that have not ended.
     pub requested: Resources,
-    /// The CPU and memory that scores count for those Pods.
+    /// The CPU and memory that the scoring of nodes counts for those Pods, with defaults for what they do not request.
     pub footprint: Footprint,
     /// Pods that have not ended.
     pub pods: i64,
@@ -48,7 +48,7 @@ pub struct Snapshot {
     /// The counts of Pods that affinity rules and spread constraints need.
     peers: PeerIndex,
     volumes: VolumeIndex,
-    /// The nodes, keyed by the number of their last change.
+    /// The nodes, keyed by the sequence number of their last change.
     by_change: BTreeMap<u64, Arc<str>>,
     /// The number of each node's last change.
     changes: HashMap<Arc<str>, u64>,
@@ -71,7 +71,8 @@ pub struct Snapshot {
     /// The number of bound Pods of each priority, without ended ones.
     priorities: BTreeMap<i64, usize>,
     ledgers: HashMap<String, NodeLedger>,
-    /// The uid of each `ReplicaSet`'s Deployment. All Pods of a Deployment share one sequence of replica indexes.
+    /// The uid of each `ReplicaSet`'s Deployment. All Pods of a Deployment share one sequence of replica indexes, the
+    /// numbers from 0 that the scheduler gives to the Pods of an owner.
     parents: HashMap<String, String>,
     /// The uids of each Deployment's `ReplicaSet`s.
     children: HashMap<String, BTreeSet<String>>,

@@ -75,7 +75,7 @@ impl<'a> SoftRules<'a> {
         });
         let peers: Vec<(i64, DomainCounts<'a>)> = preferred.chain(concerning).collect();
 
-        // A search for preferred nodes would be in vain if required rules keep the Pod out of all their zones.
+        // Do not search for the nodes that the Pod prefers if its required rules keep it out of all their zones.
         let zones = node_affinity::preferred_zones(pod, snapshot.zones());
         let is_in_vain = zones.is_some_and(|zones| !zones.into_iter().any(|zone| others.permit_zone(zone)));
         let for_some_nodes = (!rules.nodes.is_empty() && !is_in_vain) || peers.iter().any(|(weight, _)| *weight > 1);

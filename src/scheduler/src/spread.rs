@@ -52,7 +52,7 @@ pub fn moves(snapshot: &Snapshot, owner: &str) -> u32 {
         let accepted = nodes.iter().enumerate().filter(move |(_, (node, _))| accepts(node));
         accepted.map(|(index, (_, ledger))| (ledger.held(owner), index)).collect::<BTreeSet<_>>()
     };
-    // Nodes that are not ready or are being drained are not sources, since their Pods move anyway.
+    // Do not count moves away from nodes that are not ready or are being drained, since their Pods move anyway.
     let mut homes = counts(|node| node.ready && !node.taints.iter().any(|taint| taint.key == TAINT_DRAINING));
     let mut targets = counts(|_| true);
 

@@ -69,9 +69,10 @@ pub(crate) struct VolumeDemands<'a> {
     zones: Vec<&'a Labels>,
     /// The Pod's unbound claims, the smallest first.
     unbound: Vec<UnboundClaim<'a>>,
-    /// The Pod's claims with the CSI drivers of their volumes, if any node has limits.
+    /// The Pod's claims with the CSI drivers of their volumes. Filled only if some node limits its number of volumes.
     limited: Vec<(&'a Key, &'a str)>,
-    /// The claims of the Pods that count as gone, each with its node, if any node has limits.
+    /// The claims of the Pods that are assumed to be gone, such as those that preemption would evict, each with its
+    /// node. Filled only if `limited` is.
     freed: Vec<(String, Key)>,
     index: Option<&'a VolumeIndex>,
     /// Whether another Pod uses one of the Pod's claims with the access mode `ReadWriteOncePod`.
@@ -87,7 +88,7 @@ enum VolumeProblem {
     MissingVolume,
 }
 
-/// A claim that waits for the node of a Pod.
+/// An unbound claim that gets its volume only once its Pod's node is chosen.
 #[derive(Debug)]
 struct UnboundClaim<'a> {
     key: &'a Key,

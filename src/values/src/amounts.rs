@@ -214,7 +214,8 @@ mod tests {
 
     use super::*;
 
-    /// Init containers run one after the other, sidecars beside all others, and amounts of the Pod itself replace sums.
+    /// Init containers run one after the other, and sidecars run beside all later containers. An amount in the Pod's
+    /// own `spec.resources` replaces the sum over its containers.
     #[test]
     fn amounts_of_a_pod() {
         let container = |cpu: &str, memory: &str| json!({"resources": {"requests": {"cpu": cpu, "memory": memory}}});
@@ -241,7 +242,8 @@ mod tests {
         check(&spec, "cpu=2100m,hugepages-2Mi=4Mi,memory=2058Mi");
     }
 
-    /// The console has the same rule in JavaScript, and the same cases.
+    /// The web console computes a Pod's requests in JavaScript. Its tests read the same file of cases, so the two
+    /// implementations agree.
     #[test]
     fn requests_are_those_that_the_console_shows() {
         let cases: Vec<Value> =

@@ -118,7 +118,7 @@ fn write_map(
         .filter(|(key, _)| !skip.contains(key))
         .chain(own.map(|key| (key, None)))
         .collect();
-    // The map type is sorted today; a dependency may switch serde_json to insertion order for the whole build.
+    // Sort although `Map` is sorted today: a dependency may switch serde_json to insertion order for the whole build.
     entries.sort_unstable_by_key(|(key, _)| *key);
 
     let mut write_own = Some(write_own);

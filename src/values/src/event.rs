@@ -20,7 +20,8 @@ pub const BATCH_BYTES_MAX: usize = 32 << 10;
 const BURST_BYTES: u64 = 256 << 10;
 /// The refill rate of the token bucket, about 20 Events per second.
 const BYTES_PER_SECOND: u64 = 16 << 10;
-/// The pause once the bucket is empty. Without a pause, each Event would be a transaction of its own.
+/// How long a recorder writes nothing once the bucket is empty. Without this pause, each Event would be written in a
+/// transaction of its own as soon as the bucket has a token.
 const PAUSE_MS: u64 = 1_000;
 /// Maximum number of written Events that are remembered, so that a repetition increments the count of an Event instead
 /// of creating another.
@@ -71,7 +72,7 @@ pub const REASONS_OF_NODES: [&str; 47] = [
     "InvalidEnvironmentVariableNames",
     "ResizeCompleted",
     "Terminated",
-    // A node does not admit the Pod.
+    // The reasons for which a node refuses to run a Pod.
     "OutOfcpu",
     "OutOfmemory",
     "OutOfpods",
@@ -203,7 +204,7 @@ pub struct Recorder {
     /// The written Events, keyed by the object's uid plus field path, the reason and the message.
     recorded: HashMap<(String, &'static str, String), Recorded>,
     /// The token bucket: bytes that may be written, as of `counted_ms`. Negative after an Event that was larger than
-    /// the remainder.
+    /// what was left in the bucket.
     allowance: i64,
     counted_ms: Option<u64>,
     paused_until_ms: u64,

@@ -186,8 +186,8 @@ mod tests {
 
     use super::*;
 
-    /// Absent, null and unexpected values read as nothing. Writing creates what is missing and never replaces a value
-    /// of another type on its way.
+    /// Absent, null and unexpected values read as nothing. Writing creates missing parents, and never replaces a parent
+    /// that is not a map.
     #[test]
     fn fields_are_read_and_written() {
         let mut document = json!({"spec": {"replicas": 3, "gone": null, "text": "x"}});

@@ -75,7 +75,7 @@ pub struct FieldError {
     pub reason: FieldErrorReason,
     /// Path of the field, such as `spec.containers[0].name`.
     pub field: String,
-    /// The error without the path, such as `Required value`: the `message` of a cause.
+    /// The error without the path, such as `Required value`. It becomes `details.causes[].message` in a `Status`.
     pub body: String,
 }
 

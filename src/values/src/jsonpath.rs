@@ -466,7 +466,8 @@ mod tests {
         }
     }
 
-    /// Each `..` yields every object again, but a few of them do not exhaust the memory.
+    /// Each `..` yields every nested object again, so several of them multiply the values. The search then stops at
+    /// `VALUES_MAX` and finds nothing, instead of exhausting the memory.
     #[test]
     fn repeated_descent_is_bounded() {
         let deep = (0..60).fold(json!({}), |inner, _| json!({"a": inner, "b": [[1], [2], [3]]}));

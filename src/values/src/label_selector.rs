@@ -407,7 +407,7 @@ mod tests {
 
     use super::*;
 
-    /// Each text against label sets that match and that do not.
+    /// Each selector is tested with label sets that it must match and with label sets that it must not match.
     #[test]
     fn matching() {
         let table = [
@@ -468,7 +468,8 @@ mod tests {
         }
     }
 
-    /// A selector object: absent is nothing, empty is everything, expressions are combined.
+    /// An absent `metav1.LabelSelector` matches nothing and an empty one matches everything. Otherwise all of its
+    /// labels and expressions must match.
     #[test]
     fn objects() {
         assert!(!LabelSelector::from_object(None).expect("valid").matches(None));

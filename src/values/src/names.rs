@@ -324,7 +324,8 @@ mod tests {
         assert!(dns1123_label(&generate(&"a".repeat(100), [7; 5])).is_empty());
     }
 
-    /// A hash has the same text in every release: names of existing ReplicaSets contain it.
+    /// A hash must be encoded the same way in every release, because the names of existing ReplicaSets contain the
+    /// encoded text.
     #[test]
     fn encoded_hashes() {
         assert_eq!(encode_hash(6_601_085_983_368_743_140), "njg4qh94mc");

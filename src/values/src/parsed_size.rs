@@ -9,9 +9,9 @@ const ENTRY_BYTES: usize = 64;
 /// The smallest allocation.
 const STRING_BYTES: usize = 32;
 
-/// Enough for any one object that the API accepts.
+/// Enough memory to parse any one object that the API accepts.
 pub const OBJECT_PARSED_BYTES_MAX: usize = 192 << 20;
-/// Ordinary objects take about 16 times their text.
+/// The memory allowed per byte of text. Ordinary objects take about 16 times their text.
 const EXPANSION_MAX: usize = 24;
 
 /// Returns the memory limit for objects that are parsed at the same time, given the total length of their text.

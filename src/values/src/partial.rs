@@ -30,8 +30,9 @@ enum Field<'a> {
 }
 
 impl<'a> PartialObject<'a> {
-    /// Parses the fields at `paths`. They must include the fields from which the record's tags (its indexed values) are
-    /// derived.
+    /// Parses the fields at `paths` of `record`, the store's entry for the object. `paths` must include the fields from
+    /// which the record's tags (its indexed values) are derived, because `put` computes the tags from the parsed
+    /// fields.
     ///
     /// # Errors
     /// The record is corrupt.

@@ -210,7 +210,9 @@ fn magnitude(whole: &str, fraction: &str, scale: &Scale) -> i128 {
     }
 
     let divisor = power_of_ten(i128::from(power));
-    // The whole part is multiplied at once. The rest is doubled bit by bit: exact, and no wider integer is needed.
+    // Compute `mantissa` × `factor` / `divisor` exactly, without a wider integer. The quotient of `mantissa` /
+    // `divisor` is multiplied by `factor` at once. The remainder is doubled once for each bit of `factor`, a power of
+    // two.
     let Some(mut amount) = mantissa.checked_div(divisor).and_then(|whole| whole.checked_mul(factor)) else {
         return limit;
     };

@@ -210,7 +210,8 @@ fn find_closing_bracket(json: &[u8]) -> Option<usize> {
         in_string = (strings.cast_signed() >> 31).cast_unsigned();
         escaped >>= 32;
 
-        // Square and curly brackets differ in one bit.
+        // Square and curly brackets differ only in bit 0x20. Set it, so that comparing with `{` and `}` finds both
+        // kinds.
         let block = block.map(|half| half | u8x16::splat(0x20));
         let opening = mark_bytes(block, b'{') & !strings;
         let mut brackets = opening | mark_bytes(block, b'}') & !strings;

@@ -132,7 +132,8 @@ impl Schedule {
             return (passed > 0).then(|| Timestamp(after.0 - after.0 % 1000).plus_secs(passed));
         }
 
-        // Longer periods are searched only if there was no time in the shorter ones, so few times are visited.
+        // Search the last hour before `until` first, and a longer period only if the shorter one has no due time. This
+        // way few due times are enumerated.
         for period in [DAY_SECS / 24, DAY_SECS, 31 * DAY_SECS, HORIZON_SECS] {
             let from = after.max(until.minus_secs(period));
             let times = std::iter::successors(self.next(from), |time| self.next(*time));
@@ -165,7 +166,8 @@ fn instant(at: Timestamp) -> Option<jiff::Timestamp> {
 
 impl Fields {
     /// Returns 0 if the schedule is due at `at`, or else a number of minutes in which it is certainly not due. The
-    /// steps allow for daylight-saving changes, which are multiples of 15 minutes and less than 3 hours.
+    /// result is small enough not to jump over a due time when daylight saving shifts the clock, which it does by a
+    /// multiple of 15 minutes and by less than 3 hours.
     fn minutes_to_skip(&self, at: DateTime) -> u64 {
         let hour = u64::from(at.hour().unsigned_abs());
         let minute = u64::from(at.minute().unsigned_abs());

@@ -332,7 +332,8 @@ impl Status {
         serde_json::to_value(self).expect("text and numbers always serialize")
     }
 
-    /// A successful deletion. `kind` is the plural, or for Pods the kind, because generated clients parse it as a Pod.
+    /// A successful deletion. `kind` goes into `details.kind`. It is the resource's plural, except for Pods, where it
+    /// is `Pod`, because generated clients parse that response as a Pod.
     #[must_use]
     pub fn deleted(resource: Resource<'_>, kind: &str, name: &str, uid: &str) -> Self {
         let details = Details { kind: kind.to_owned(), uid: uid.to_owned(), ..Details::for_object(resource, name) };

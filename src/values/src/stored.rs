@@ -1,5 +1,5 @@
-//! [`StoredObject`]: an object parsed from a stored record, and the functions that build the `Put` that writes an
-//! object to the store.
+//! [`StoredObject`]: an object parsed from its *record*, which is its entry in the store, and the functions that build
+//! the `Put` that writes an object to the store.
 
 use bytes::Bytes;
 use quilt_proto::{Key, Put, Record, Revision};

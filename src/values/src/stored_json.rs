@@ -6,7 +6,8 @@ use serde::de::Error as _;
 
 use crate::parsed_size::parsed_bytes;
 
-/// A shorter text takes a few megabytes at most when it is parsed, so an estimate is not worth its time.
+/// The parsed size of a text up to this length is not estimated. It is a few megabytes at most, which is not worth the
+/// time of an estimate.
 const SHORT_BYTES: usize = 32 << 10;
 
 /// Parses like `serde_json::from_slice`, but a request that cannot afford the value is stopped before the value is

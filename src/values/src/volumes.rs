@@ -1,5 +1,7 @@
 //! [`Claim`], [`Volume`] and [`Class`]: views of PersistentVolumeClaims, PersistentVolumes and StorageClasses. The
 //! scheduler and the controllers share these rules for binding a claim to a volume.
+//!
+//! A volume of `LOCAL_VOLUMES`, Quilt's own provisioner, is a directory that an agent keeps on its node.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -294,8 +296,8 @@ pub fn bytes(object: &Value, path: &[&str]) -> Option<i64> {
     Quantity::from_value(field::get(object, path)?).ok().map(Quantity::value)
 }
 
-/// The StorageClass name of a claim or volume. A claim without a name gets the default class; a claim whose class name
-/// is the empty string does not.
+/// The StorageClass name of a claim or volume. `None` and the empty string differ: a claim that names no class gets the
+/// default class, and a claim whose class name is empty does not.
 #[must_use]
 pub fn class_name(object: &Value) -> Option<&str> {
     annotation(object, CLASS_ANNOTATION).or_else(|| field::text(object, &["spec", "storageClassName"]))

@@ -45,11 +45,12 @@ pub const POD_AGENT: &str = "quilt.sh/pod-agent";
 /// Node: `true` if its agent connects its Pods, carries the traffic of Services and enforces network policies.
 pub const POD_NETWORK: &str = "quilt.sh/pod-network";
 
-/// Pod: the placement it fills. Placements outlive Pods.
+/// Pod: the id of its placement, which is one replica of a Workload as the Quilt API shows it. A placement outlives its
+/// Pod: a Pod that replaces this one carries the same id.
 pub const PLACEMENT_ID: &str = "quilt.sh/placement-id";
 /// Pod: its index among the Pods of its owner.
 pub const REPLICA_INDEX: &str = "quilt.sh/replica-index";
-/// Pod: uid of the Pod that is deleted when this one is bound.
+/// Pod: uid of the Pod that it replaces, which is deleted when this Pod is bound to a node.
 pub const REPLACES: &str = "quilt.sh/replaces";
 /// Workload: how many of its Pods are still to move, one after the other, to nodes that hold fewer of them. Pod: it was
 /// created for such a move.
@@ -64,7 +65,7 @@ pub const GPU_IDS: &str = "quilt.sh/gpu-ids";
 pub const WORKLOAD: &str = "quilt.sh/workload";
 /// Pod, condition type: its reason is the state the agent reported, where the rest of the status does not imply it.
 pub const PLACEMENT_STATE: &str = "quilt.sh/placement-state";
-/// Image of a Pod whose Workload names none; Quilt views hide it.
+/// Placeholder image of a Pod whose Workload names no image. The Quilt API does not show it.
 pub const NO_IMAGE: &str = "quilt.sh/none";
 
 /// Workload: unix seconds of the last change of its spec.
@@ -140,7 +141,7 @@ pub const MIRROR: &str = "kubernetes.io/config.mirror";
 
 /// Namespace and name of the Service of the API.
 pub const API_SERVICE: (&str, &str) = ("default", "kubernetes");
-/// The Kubernetes version that the kinds table describes.
+/// The Kubernetes version whose built-in kinds the API serves.
 pub const KUBERNETES_VERSION: (u32, u32) = (1, 36);
 /// CustomResourceDefinition: the URL of the approval, or the reason why there is none.
 pub const API_APPROVAL: &str = "api-approved.kubernetes.io";

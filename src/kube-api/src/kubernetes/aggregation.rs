@@ -41,7 +41,8 @@ pub(crate) async fn serve(
 ) -> Result<Response<Body>, Problem> {
     let target = format!("{}{}", service.path(), rest_of(&request, uri, 3));
 
-    // With dot segments, the server would read another path than the one that was authorized.
+    // Refuse the segments `.` and `..`. The APIService's server would resolve them to another path than the one that
+    // was authorized.
     let is_dots = |segment: &str| matches!(&*segment.to_ascii_lowercase().replace("%2e", "."), "." | "..");
     if uri.path().split('/').any(is_dots) {
         return request.refuse(Problem::bad_request("the path may not have the segments '.' and '..'")).await;
@@ -102,7 +103,7 @@ async fn pass_on(
         let identity = identity.unwrap_or(&forward.authorized.identity);
         let answer = answer_of(current.send(&forward.request.api.writer.outbound, identity, outgoing)).await?;
 
-        // A client would follow a redirect with its credentials.
+        // Do not pass a redirect on, because the client would follow it and send its credentials to the new location.
         if answer.status().is_redirection() && answer.headers().contains_key(LOCATION) {
             let text = "the backend attempted to redirect this request, which is not permitted";
             return Ok(quilt_streams::refusal(StatusCode::BAD_GATEWAY, text).map(Body::new));

@@ -81,7 +81,8 @@ pub(crate) async fn cluster_info(request: &KubeRequest, address: Option<Authorit
     let now = Timestamp(api.replica.wall_ms());
     cluster_info::renew(&mut map, cluster, address, &api.options.serving_ca.get(), &tokens, now);
 
-    // A tenant's cluster shows that it exists only while a node could join it.
+    // For a tenant's cluster, answer only while `cluster-info` is signed with a bootstrap token, that is, while a node
+    // could join. Any other answer than 401 reveals that the cluster exists.
     if request.cluster.id != ClusterId::built_in() && !cluster_info::is_signed(&map) {
         return Err(Problem::unauthorized());
     }

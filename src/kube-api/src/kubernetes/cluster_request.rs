@@ -1,5 +1,5 @@
-//! [`ClusterRequest`]: one request on a path of the Kubernetes API, for objects or for a document, with the methods by
-//! which it reads the state.
+//! [`ClusterRequest`]: one request on a path of the Kubernetes API, for objects or for a document such as discovery or
+//! OpenAPI, with the methods by which it reads the replicated state.
 //!
 //! A *view* is a consistent snapshot of the state. A replica's own view may lag behind the leader; a linearizable view
 //! does not.
@@ -52,8 +52,8 @@ pub(crate) struct ClusterRequest {
     pub(crate) credentials: Credentials,
     /// The verb, resource and name that authorization decides on.
     pub(crate) attributes: Arc<Attributes>,
-    /// The sender and the cluster, once the request has been authorized. A write can rely on this even if it was
-    /// decided on an old state, because its transaction requires that the credential has not changed.
+    /// The sender and the cluster, once the request has been authorized. A write can rely on this authorization even if
+    /// it was decided on an old view, because the write's transaction requires that the credential has not changed.
     pub(crate) authorized: Option<Arc<Authorized>>,
     /// How long the request may wait for the replicas.
     pub(crate) deadline: Duration,
@@ -139,7 +139,8 @@ impl ClusterRequest {
 
         let check = |view: &View| {
             let authorized = self.authorize(view)?;
-            // The kind was found in a state of this replica, which is good enough for a read that accepts any state.
+            // A read that accepts any state skips the check of the CRD: the kind was found in some state of this
+            // replica, which is good enough for such a read.
             if at != ReadAt::Any {
                 self.check_definition(view)?;
             }
@@ -156,8 +157,9 @@ impl ClusterRequest {
         };
 
         let ReadAt::Exact(version) = at else { return Ok((view, authorized)) };
-        // An earlier revision is read with the permissions of the present. If the namespace has been created again
-        // since, its roles do not cover the old one, so the client needs the permission in all namespaces.
+        // A read at an earlier revision is authorized with the current permissions. If the namespace has been deleted
+        // and created again since that revision, the new namespace's roles do not cover the old one's objects, so the
+        // client needs the permission in all namespaces.
         let Authorized { identity, cluster } = &authorized;
         if let Some(created) = find_later_creation(&view, &cluster.id, &self.attributes.namespace, version.into())? {
             let everywhere = Attributes { namespace: String::new(), ..Attributes::clone(&self.attributes) };
@@ -179,7 +181,7 @@ impl ClusterRequest {
         Ok(self.api.read_body(body, BODY_BYTES_MAX).await?)
     }
 
-    /// Returns the name under which the history records the sender, who acts as `identity`.
+    /// Returns the name under which the history of changes records the sender, who acts as `identity`.
     pub(crate) fn author(&self, view: &View, identity: &Identity) -> Result<String, Problem> {
         if !self.credentials.is_impersonating() {
             return Ok(identity.author());

@@ -58,8 +58,8 @@ pub(crate) struct Forward {
     open: Claim,
 }
 
-/// Authorizes a request, receives its body, and passes it to `answer`. The request does not count among those that the
-/// replica works on at once, because a slow server would then keep the tenant's other requests waiting.
+/// Authorizes a request, receives its body, and passes it to `answer`. The request does not count against the replica's
+/// limit on concurrent requests, because a slow server would then keep the tenant's other requests waiting.
 pub(crate) async fn serve<F: Future<Output = Result<Response<Body>, Problem>>>(
     request: ClusterRequest,
     method: &Method,

@@ -135,7 +135,8 @@ const fn leader_failure(contact: Contact) -> Option<&'static str> {
 
 /// Fails until the control plane's first objects exist, since every credential is unknown before.
 async fn bootstrap_failure(api: &Arc<Api>) -> Option<String> {
-    // A probe must not wait for a disk that hangs. The check `leader` fails in that case.
+    // Skip this check if the Raft thread hangs, because a probe must not wait for a disk that hangs. The check `leader`
+    // fails in that case.
     if api.replica.contact() == Contact::Hung {
         return None;
     }

@@ -28,18 +28,19 @@ const SMALL_BYTES: usize = 4 << 10;
 /// An authenticated client.
 pub(crate) struct Sender {
     /// The identity whose limits apply. A client that impersonates another user still counts as itself, so that it
-    /// cannot use the limits of others. Only operators count as the impersonated user, since they have no limits of
-    /// their own.
+    /// cannot use the limits of others. Only the control plane's operators (`IdentityKind::Admin`) count as the
+    /// impersonated user, since they have no limits of their own.
     pub(crate) identity: Identity,
     /// The response, if the sender may not make the request.
     pub(crate) forbidden: Option<Problem>,
 }
 
 /// Authenticates and authorizes a request, and names its sender to the gate, which charges the request's work to that
-/// sender. A success may rest on an old state, so each route checks again in the state that it reads or changes.
+/// sender. The authorization may be based on this replica's stale state, so each handler authorizes again in the state
+/// that it reads or changes.
 pub(crate) async fn identify(request: &mut ClusterRequest) -> Result<Sender, Problem> {
-    // The client is identified first: the roles of a cluster can be large, so its tenant is charged for the
-    // authorization too.
+    // Identify the client before authorizing it, so that its tenant is charged for the authorization too: the roles of
+    // a cluster can be large.
     let mut client = identify_client(request).await?;
     let mut authorized = request.authorize(&request.api.replica.own_view());
     if authorized.is_err() || client.is_none() {
@@ -178,7 +179,8 @@ async fn is_dry_run(
 fn small_lease(request: &ClusterRequest, leases: &Kind, body: &Body) -> Option<usize> {
     let sent = small_length(request, body)?;
 
-    // With YAML aliases or the operation `copy` of a JSON patch, a small body can make a large object.
+    // Never treat YAML or a JSON patch as small: with aliases or the operation `copy`, a small body can make a large
+    // object.
     let media_type =
         request.headers.get(CONTENT_TYPE).map_or(Ok(""), |value| value.to_str()).ok()?.to_ascii_lowercase();
     if media_type.contains("yaml") || media_type.contains("json-patch") {

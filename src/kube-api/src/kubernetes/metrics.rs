@@ -17,8 +17,8 @@ use crate::http::route::Target;
 /// A function that registers metrics. It is called for every scrape, so it may register current values as constants.
 pub(super) type MetricSource = Box<dyn Fn(&mut Registry) + Send + Sync>;
 
-/// Serves a scrape. The permission in this replica's own state is enough, because the metrics are needed most when
-/// there is no leader.
+/// Serves a scrape. The client is authorized in this replica's own, possibly stale state, without asking the leader,
+/// because the metrics are needed most when there is no leader.
 pub(crate) async fn serve(request: &ClusterRequest, target: &Target) -> Result<Response<Body>, Problem> {
     // Only the built-in cluster serves them: the metrics cover all tenants, and a tenant controls the roles of its own
     // clusters.

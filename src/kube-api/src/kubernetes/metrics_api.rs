@@ -163,7 +163,8 @@ async fn fetch_metrics(request: &KubeRequest, subjects: &[Subject]) -> Result<Ve
             reply.nodes.len()
         };
 
-        // A leader of an earlier release has no values at all.
+        // Continue with the subjects that the reply did not cover. Stop if it covered none, because a leader that runs
+        // an earlier release has no values at all.
         rest = if answered == 0 { &[] } else { rest.get(answered..).unwrap_or_default() };
     }
 

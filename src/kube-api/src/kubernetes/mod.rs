@@ -100,8 +100,8 @@ pub(crate) async fn serve_document(
     document(request, target).await.or_else(|problem| refuse_document(request, problem))
 }
 
-/// Refuses a request for a document. Clients of aggregated discovery get plain text, because they show the message of
-/// no other error.
+/// Refuses a request for a document. Clients of aggregated discovery get the error as plain text, because they show its
+/// message only in that form.
 pub(crate) fn refuse_document(request: &ClusterRequest, problem: Problem) -> Result<Response<Body>, Problem> {
     if accepts_aggregated_discovery(&request.headers) { Ok(problem.as_text()) } else { Err(problem) }
 }
@@ -242,7 +242,8 @@ async fn dispatch(
     request.in_progress = Arc::downgrade(&in_progress);
     *feed = Feed::requested(&mut request, method, verb, &subresource);
 
-    // A custom kind can change while the request is served, so its warning is added later.
+    // Take the deprecation warning here only for a built-in kind. A custom kind can change while the request is served,
+    // so `receive_and_run` adds its warning afterwards.
     let deprecation = if request.kind.custom.is_none() { request.kind.deprecation().map(str::to_owned) } else { None };
 
     let response = Box::pin(receive_and_run(request, &path, subresource, verb, method, body, permit)).await;
@@ -286,7 +287,8 @@ async fn receive_and_run(
         let response = run_verb(request, subresource.clone(), verb, method.clone(), body.clone()).await;
         match (response, again) {
             (Err(problem), Some(mut again)) if is_refusal(&problem) && starts < STARTS_MAX => {
-                // The client may have seen a newer definition on another replica, under which the request is valid.
+                // Check whether the definition has changed, and if so run the verb again. The client may have seen a
+                // newer definition on another replica, under which the request is valid.
                 match Box::pin(again.has_current_kind()).await {
                     Ok(true) if !problem.is_retried() => return Ok(with_deprecation(&again.kind, Err(problem))),
                     Err(unknown) => return Err(if problem.rests_on_state() { unknown } else { problem }),
@@ -315,7 +317,8 @@ const STARTS_MAX: u32 = 8;
 fn estimate_work(request: &KubeRequest, method: &Method, body: &Bytes) -> usize {
     let is_definition = request.kind.group == cluster_kinds::GROUP && request.kind.plural == cluster_kinds::RESOURCE;
     let is_write = !matches!(*method, Method::GET | Method::HEAD);
-    // However short the body is, the write may run a large schema with all its rules.
+    // Count a write of a CustomResourceDefinition or a custom resource as the most work. However short its body is, it
+    // may evaluate a large schema with all its validation rules.
     if is_write && (is_definition || request.definition.is_some()) { usize::MAX } else { body.len() }
 }
 

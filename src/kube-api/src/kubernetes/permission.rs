@@ -19,7 +19,8 @@ use crate::kubernetes::cluster_request::ClusterRequest;
 /// How often the permission is checked even if no stored credential, role or binding behind it has changed, because
 /// credentials also expire.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
-/// The shorter pause when the credential is about to expire, and after a check that had no result.
+/// The interval that replaces `CHECK_EVERY` when the credential is about to expire. It is also the pause after a check
+/// that failed without a refusal.
 const SOON: Duration = Duration::from_secs(1);
 
 /// Waits until the client may no longer send `request`, and returns the refusal. `authorized` is the result of its
@@ -48,7 +49,8 @@ pub(crate) async fn lost(request: ClusterRequest, authorized: Authorized, mut at
                 guards = authorized.identity.guards;
             }
             Err(refusal) if matches!(refusal.code(), 401 | 403 | 404) => return refusal,
-            // Without a leader the client continues.
+            // The permission could not be checked, as when there is no leader. Let the client continue, and check
+            // again.
             Err(_) => tokio::time::sleep(SOON).await,
         }
     }
@@ -71,7 +73,7 @@ async fn first_change(replica: &Replica, guards: &[Compare], at: Revision) {
     let keys = guards.iter().filter_map(|guard| Key::from_bytes(guard.key.clone()).ok());
     let changes = keys.map(|key| {
         let mut changes = replica.watch(KeyPrefix::exact(&key), at);
-        // An error also means that the permission has to be checked.
+        // A failed watch completes this future too, so that the caller checks the permission.
         async move { changes.next().await.is_ok() }
     });
 

@@ -50,8 +50,8 @@ fn choose_shape(request: &Request<Body>) -> Option<Shape> {
         return None;
     }
 
-    // JSON is preferred for metrics, which may come from an aggregated server that negotiates for itself, and for
-    // WebSockets, on which released versions send JSON.
+    // If the client accepts JSON too, prefer it in two cases: for metrics, which may come from an aggregated server
+    // that negotiates the encoding itself, and on WebSockets, where earlier releases send JSON.
     let prefers_json = kind.group == "metrics.k8s.io" || headers.contains_key(UPGRADE);
     (!prefers_json || accept(headers, Shapes::All).is_err()).then_some(shape)
 }

@@ -159,7 +159,8 @@ fn check_node(
     cluster: &str,
     path: &str,
 ) -> Result<Option<String>, Problem> {
-    // Clients name the usual port of kubelets without asking the Node.
+    // Port 10250, the usual port of kubelets, always stands for the node's port, because clients name it without
+    // reading the Node.
     if !["", "10250"].contains(&named.port) && named.port.parse() != Ok(node.port()) {
         return Err(Problem::bad_request(format!("only port {} of node {:?} is served", node.port(), named.name)));
     }
@@ -192,7 +193,8 @@ fn pod_port(pod: &Value, named: &ProxyTarget<'_>) -> Option<u16> {
 
 fn service_port(service: &Value, named: &ProxyTarget<'_>) -> Result<u16, Problem> {
     let no_endpoints = || unreachable(format!("no endpoints available for service {:?}", named.name));
-    // The host of an ExternalName may be allowed for webhooks, but must not be reached by arbitrary requests.
+    // Refuse Services of type ExternalName. Their host may be on the list of addresses that webhooks may use, but
+    // arbitrary requests must not reach it.
     if field::text(service, &["spec", "type"]) == Some("ExternalName") {
         return Err(no_endpoints());
     }

@@ -74,7 +74,8 @@ impl Renderer {
         Self { kind, form, prefix, root_key, include, now_ms, schema_since, missing, projection }
     }
 
-    /// Returns a renderer with the same form for the current kind of the request.
+    /// Returns a renderer with the same shape and encoding for the request's kind as it is now, after its CRD has
+    /// changed.
     pub(crate) fn renewed(&self, request: &KubeRequest) -> Self {
         Self::new(request, self.form, self.include)
     }

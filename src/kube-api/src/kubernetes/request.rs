@@ -83,10 +83,11 @@ impl KubeRequest {
         .map_err(|error| Problem::bad_request(error.to_string()))
     }
 
-    /// Plans a write with `plan`, and commits it.
+    /// Commits the transaction that `plan` builds from a snapshot of the state. `plan` is called again if another write
+    /// interferes.
     ///
-    /// The first plan uses the authorization from before the body was read. Every later plan authorizes the request
-    /// again, and the transaction requires that the credential is still valid.
+    /// The first attempt uses the authorization from before the body was read. Every later attempt authorizes the
+    /// request again. The transaction requires that the credential is still valid.
     pub(crate) async fn write<T: Send>(
         &self,
         dry_run: DryRun,
@@ -95,7 +96,8 @@ impl KubeRequest {
         let until = Instant::now() + self.deadline;
         let turn = Mutex::new(self.take_quota_turn(until).await);
         let attempts = Attempts::of_request(&self.api.writer, self.credentials.audit_event().clone(), self.sent());
-        // An apply needs the owners of the fields, because they decide whether it is a conflict.
+        // A server-side apply must fail if a conversion that only serves to update `managedFields` fails, because the
+        // owners of the fields decide whether the apply is a conflict.
         let converted = self.conversion_hook().map(|hook| attempts.converted_kind(hook, self.is_apply()));
 
         let mut known = self.authorized.clone();
@@ -144,8 +146,8 @@ impl KubeRequest {
                 break outcome;
             }
 
-            // Other writers came first every time. If that is because they charge the same quota, try again in turn
-            // with them.
+            // Every attempt lost against other writers. If the namespace has quotas, which they may all be charging,
+            // wait for the turn and try again.
             let Some(taken) = self.take_quota_turn(attempts.extend(until)).await else { break outcome };
             *turn.lock() = Some(taken);
         };

@@ -152,7 +152,7 @@ async fn probe(plane: &Plane, kind: &Kind, user: &str, method: Method, path: &st
     for key in changed(plane, before).await {
         let parts = key.parts();
         if kind.plural == "resourcequotas" && (parts.resource, parts.name) == ("namespaces", &*permission.namespace) {
-            // A new quota rewrites its namespace, without a change.
+            // Allow this write: creating a quota also stores its Namespace again, unchanged.
             continue;
         }
         if kind.plural == "services" && parts.resource == "ipaddresses" {
@@ -231,7 +231,8 @@ async fn probe_kind(plane: &Plane, kind: &Kind) {
         create_objects(plane, kind).await;
     }
 
-    // Deleting all roles or bindings would remove the permission for the rest of that deletion.
+    // Skip this for RBAC kinds: deleting all roles or bindings would remove the user's permission in the middle of that
+    // deletion.
     if kind.group != RBAC {
         probe(plane, kind, &user(), Method::DELETE, &own, &Value::Null).await;
     }

@@ -328,7 +328,8 @@ async fn kubelets_have_certificates_of_their_cluster() {
         assert_eq!(plane.get(&log).await.status, 200, "{sha256}");
     }
 
-    // Whoever writes the Node can name any certificate there.
+    // Whoever writes the Node can announce the digest of any certificate, so a matching digest is not enough for a
+    // kubelet.
     let foreign = Pair::issued(&elsewhere, "n1").await;
     let unmanaged = Pair::from_own_authority();
     let named = foreign.sha256();
@@ -372,7 +373,7 @@ async fn errors_of_kubelets_name_their_remedy() {
         check(plane.get(&log).await, expected);
     }
 
-    // A tenant does not learn what is at an address, but gets the hint.
+    // The error for a tenant does not reveal what is at the node's address, but still says what to change.
     plane.post("/clusters/c1/api/v1/namespaces", &json!({"metadata": {"name": "default"}})).await.expect(201);
     let mut bound = pod("p");
     bound["spec"]["nodeName"] = json!("n1");

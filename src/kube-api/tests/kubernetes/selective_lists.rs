@@ -213,7 +213,8 @@ async fn a_list_reads_what_it_selects() {
     for (labels, fields, selected) in table {
         assert_eq!(cost(&plane, &list_path(labels, fields)).await.0, selected, "{labels}{fields}");
         let (items, read) = cost(&plane, &list_path(labels, fields)).await;
-        // A page that is rendered larger than it is stored is continued with a second read.
+        // Allow 2 % more reads than items: a page that is rendered larger than it is stored ends early, and its rest is
+        // read again.
         assert_eq!(items, selected, "{labels}{fields}: {items} of {read}");
         assert!(read <= selected + selected / 50, "{labels}{fields}: {items} of {read}");
     }

@@ -81,8 +81,8 @@ async fn tokens_on_request() {
     plane.post(&path, &json!({"metadata": {"name": "other"}})).await.refusal(400, "BadRequest");
 }
 
-/// A token ends with its service account and with the object that it is bound to. A new object of the same name does
-/// not make it valid again.
+/// A token becomes invalid when its service account, or the object that it is bound to, is deleted. A new object of the
+/// same name does not make it valid again.
 #[tokio::test]
 async fn tokens_end_with_what_they_are_bound_to() {
     let plane = Plane::start().await;

@@ -139,7 +139,8 @@ async fn addresses_of_other_load_balancers() {
         }
     }
 
-    // The address stays with the Service that holds it.
+    // Deleting `b`, whose status also named the address, does not take that address from `a`, to which it was
+    // allocated.
     plane.delete(&format!("{SERVICES}/b"), &Value::Null).await.expect(200);
     let kept = plane.get(&format!("{SERVICES}/a")).await.expect(200);
     assert_eq!(kept["status"]["loadBalancer"]["ingress"][0]["ip"], own);

@@ -70,8 +70,8 @@ fn signing_request(name: &str, signer: &str, user: &str, groups: &[&str]) -> Val
     json!({"metadata": {"name": name}, "spec": {"request": request(user, groups), "signerName": signer, "usages": usages}})
 }
 
-/// A certificate ends with the key that approved it. That includes a certificate for a node, unless the node joins with
-/// a bootstrap token.
+/// A certificate expires and is revoked with the key that approved it. That includes a certificate for a node, unless
+/// the node joins with a bootstrap token.
 #[tokio::test]
 async fn certificates_end_with_their_approver() {
     let (plane, expires_at) = start().await;
@@ -108,7 +108,8 @@ async fn no_certificate_has_a_name_of_the_control_plane() {
     }
 }
 
-/// A token ends with the key that requested it. That includes the tokens that these tokens request.
+/// A token expires and is revoked with the key that requested it. So are further tokens that were requested with that
+/// token.
 #[tokio::test]
 async fn tokens_of_service_accounts_end_with_their_requester() {
     let (plane, _) = start().await;

@@ -1,5 +1,5 @@
-//! The filter for Quilt Workloads without an image. Such a Workload runs a program of the host, which a node that runs
-//! containers does not allow.
+//! The filter for Quilt Workloads without an image. Such a Workload runs a program directly on the host, and nodes
+//! whose agents run containers do not allow that.
 
 use super::Candidate;
 

@@ -35,8 +35,8 @@ pub(crate) struct PeerIndex {
     groups: HashMap<Arc<Hashed<Peers>>, PeerGroup>,
     /// For each topology of a spread constraint: how many rules refer to it, and the number of nodes in each domain.
     topologies: HashMap<Arc<Hashed<Topology>>, (usize, OnceLock<Tally>)>,
-    /// The number of Pods in each zone, keyed by the uid of their owner. Only owners whose Pods are spread by default
-    /// are listed.
+    /// The number of Pods in each zone, keyed by the uid of their owner. Only owners such as ReplicaSets are listed,
+    /// whose Pods are spread even without a spread constraint.
     zones_of_owners: HashMap<String, Tally>,
 }
 
@@ -319,7 +319,8 @@ impl PeerIndex {
         self.lookup.namespaces.get(name)
     }
 
-    /// Sets the labels of a namespace. Its Pods must not be counted at that time.
+    /// Sets the labels of a namespace. The caller must `remove` the namespace's Pods before and `add` them again
+    /// afterwards, because these labels decide to which groups the Pods belong.
     pub(crate) fn set_namespace(&mut self, name: &str, labels: Option<Labels>) {
         match labels {
             Some(labels) => self.lookup.namespaces.insert(name.to_owned(), labels),

@@ -54,7 +54,8 @@ impl Eviction {
             unschedulable(pod, message, attempt.now);
         };
         let nomination = attempt.update_object(&mut nominated, Part::Status, read, nominate);
-        // Without the nomination, the Pods that replace the victims would take the room, and be evicted in turn.
+        // Evict nothing if admission refuses the nomination. Without it, the Pods that replace the victims would take
+        // the room, and be evicted in turn.
         if matches!(nomination, Err(WriteBlocked::Refused(_))) {
             self.victims.clear();
             self.displaced.clear();

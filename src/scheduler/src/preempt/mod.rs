@@ -1,5 +1,6 @@
 //! Preemption: chooses Pods of lower priority (the *victims*) to evict from a node, so that a Pod that fits nowhere
-//! gets room. The node and the victims are chosen by the rules of Kubernetes' scheduler.
+//! gets room. The node and the victims are chosen by the rules of Kubernetes' scheduler. The Pod is then *nominated*
+//! for that node, which reserves the room while the victims end.
 
 pub mod budgets;
 pub mod evict;
@@ -30,7 +31,7 @@ pub enum Preemption {
     Evict(Eviction),
     /// Victims are still leaving the node for which the Pod is nominated.
     Wait,
-    /// The Pod may not preempt, or no eviction would help. The reason is given if users can change it.
+    /// The Pod may not preempt, or no eviction would help. Holds a message if the cause is one that users can change.
     Nowhere(Option<&'static str>),
 }
 
@@ -60,7 +61,7 @@ type Rank = (usize, i64, i64, usize, Reverse<Timestamp>, Revision);
 #[derive(Debug, Default)]
 pub struct Preemptor {
     pub budgets: Budgets,
-    /// Pods for which no eviction helps: one example for each set of demands.
+    /// Pods for which no eviction helps: one example for each set of scheduling requirements.
     hopeless: Vec<Pod>,
 }
 

@@ -69,7 +69,8 @@ pub struct Rules {
     pub anti_affinity: Vec<PodTerm>,
     /// Preferred affinity with its weight, which is negative for anti-affinity.
     pub preferred: Vec<(i64, PodTerm)>,
-    /// The terms of required affinity, each with its own peers. They also attract those peers, with a weight of 1.
+    /// The terms of required affinity again, each with only its own peers. Once this Pod is on a node, a peer that is
+    /// scheduled later prefers this Pod's domain, with a weight of 1.
     pub attracts: Vec<PodTerm>,
     pub spread: Vec<Constraint>,
     /// Preferred node affinity with its weight.

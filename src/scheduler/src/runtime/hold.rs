@@ -2,7 +2,8 @@
 //! unbound claim, or names the node in the claim, and binds the Pod when all claims are bound.
 //!
 //! Until then the snapshot shows the Pod on its node, so that no other Pod takes its room or breaks its rules. The Pod
-//! sleeps in the queue, and is decided again whenever something changes. A new leader finds the node from the claims.
+//! sleeps in the queue, and is decided again whenever something changes. A hold is not stored: a new Raft leader finds
+//! the Pod's node again from the claims.
 
 use quilt_objects::admission::Part;
 use quilt_proto::Key;

@@ -118,7 +118,8 @@ impl Runner {
                 break;
             }
 
-            // One of the Pods has changed meanwhile. The reasons of the other Pods are still valid.
+            // One of the Pods has changed meanwhile. Drop its write, and propose the others again: their reasons are
+            // still valid.
             compares.remove(failed);
             ops.remove(failed);
             reasons.remove(failed);

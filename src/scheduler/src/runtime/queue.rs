@@ -15,7 +15,7 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 const SLEEP_MAX: Duration = Duration::from_secs(60);
 
 /// When more Pods than this sleep, wake-ups are separated by a pause that grows with the number of Pods. Each wake-up
-/// decides all of them again, and in a large cluster other Pods end all the time.
+/// decides all of them again, and in a large cluster there is a cause for one all the time, because running Pods end.
 const WOKEN_AT_ONCE: usize = 1_000;
 /// The length of that pause for each sleeping Pod.
 const WAKE_PAUSE_EACH: Duration = Duration::from_micros(20);

@@ -77,8 +77,8 @@ pub(super) struct Runner {
     pub(super) reached: Revision,
     pub(super) queue: Queue,
     recorder: Recorder,
-    /// Records Events about writes that the tenant's budget has refused. Such Events are accepted beyond the budget,
-    /// but only in a transaction of their own.
+    /// Records Events about writes that were refused because the tenant has used up its storage budget. The store
+    /// accepts such Events beyond that budget, but only in a transaction of their own.
     budget_recorder: Recorder,
     /// The write of Events that is in flight.
     writing_events: Option<BoxFuture<'static, Result<(), ProposeError>>>,
@@ -113,7 +113,8 @@ impl ClusterRunner for Runner {
 
     async fn lead(&mut self, leader: LeaderId, changes: &mut Changes) -> Result<(), RunnerError> {
         if self.leader.is_some() {
-            // An error has ended the last turn, and may have left assumptions in the snapshot.
+            // Reset the state, because an error has ended the last turn, and the snapshot may still show decisions that
+            // were assumed but never written.
             self.stand_down()?;
         }
 
@@ -171,7 +172,8 @@ impl ClusterRunner for Runner {
                 Some(question) = self.inbox.messages.recv(), if self.questions.len() < QUESTIONS_MAX => {
                     self.questions.push(question);
                 }
-                // A change of the cluster's record that stayed unseen would restart this runner once it is idle.
+                // Consume changes of the cluster's own record in the store. A change that stayed unseen would start
+                // this runner again after it has stopped for being idle.
                 Ok(()) = self.inbox.record.changed() => {}
                 () = tokio::task::yield_now(), if ready => {}
                 () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
@@ -276,7 +278,8 @@ impl Runner {
             },
             ("", "nodes") => match Node::read(key, record) {
                 Ok(node) => {
-                    // Most changes of a node are reports that make no difference to pending Pods.
+                    // Wake pending Pods only if the node offers something else now. Most changes of a node are status
+                    // reports that make no difference to them.
                     if !self.snapshot.node(&node.name).is_some_and(|known| known.offers_the_same(&node)) {
                         self.wake();
                     }
@@ -383,7 +386,8 @@ impl Runner {
                 }
             }
             ("", "nodes") => {
-                // The node's domain and its Pods no longer count for the rules of other Pods.
+                // Wake pending Pods, because the node's topology domain and its Pods no longer count for their affinity
+                // and spread rules.
                 self.snapshot.remove_node(parts.name);
                 self.wake();
             }

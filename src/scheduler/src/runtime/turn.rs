@@ -253,7 +253,7 @@ impl Runner {
                 let message = format!("running {step}: {why}");
                 attempt.failure = Some(message.clone());
                 decisions.refused.push(Refused { is_stranded: pod.nominated.is_some(), pod, message, attempt });
-                // Other Pods may have waited for the room that was held.
+                // Wake the pending Pods, which may have waited for the room that this Pod occupied on its chosen node.
                 self.wake();
             }
         }
@@ -438,8 +438,8 @@ impl Runner {
         }
     }
 
-    /// Removes the preempted Pods that have no grace period, now that watchers have seen why they are evicted. If this
-    /// fails, their nodes remove them.
+    /// Deletes the preempted Pods that have no grace period. This is a transaction of its own after the eviction, so
+    /// that watchers first see why the Pods are evicted. If it fails, the Pods' nodes remove them.
     async fn remove_graceless_victims(&mut self, evictions: &[(Pod, Eviction, String)]) -> Result<(), RunnerError> {
         for victim in evictions.iter().flat_map(|(_, eviction, _)| &eviction.victims) {
             let key = &victim.summary.meta.key;

@@ -84,7 +84,8 @@ fn anti_affinity_works_both_ways() {
     let node = snapshot.node("a").expect("known");
     assert_eq!(refuse(&snapshot, &newcomer(), node, snapshot.ledger("a"), &[&quiet]), None);
 
-    // The zone of a node may change.
+    // Anti-affinity follows changes of the node's labels: without a zone the node takes the Pod, and back in its zone
+    // it does not.
     snapshot.put_node(node_without_labels());
     assert_eq!(chosen(decide(&snapshot, &newcomer())), "a");
     snapshot.put_node(node_in_zone("a", 1, "z1"));

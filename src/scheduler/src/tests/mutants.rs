@@ -87,7 +87,7 @@ async fn find_violation(replica: &Replica, places: &mut Vec<(String, String)>) -
         (new != old).then(|| format!("BoundOnce: {uid} was bound to {old} and then to {new}"))
     });
 
-    // A node that has shrunk since keeps its Pods, but must get no more.
+    // Check capacity only on nodes that got a new Pod. A node that has shrunk may keep its Pods, but must get no more.
     let grown: Vec<&String> = now.iter().filter(|one| !places.contains(one)).map(|(_, node)| node).collect();
     let full = grown.into_iter().find_map(|name| {
         let has = snapshot.node(name)?.allocatable.get("cpu")?;
@@ -118,7 +118,7 @@ async fn interleaved(seed: u64, compares: Compares) -> Option<String> {
 
     for _ in 0..1 + rng.below(3) {
         match rng.below(3) {
-            // An empty node, which changes what a scheduler decides.
+            // Add an empty node, so that the next scheduler decides differently from the paused one.
             0 => {
                 let name = format!("late{}", rng.below(100));
                 propose(&replica, Txn::new(Vec::new(), vec![put(&key("nodes", &name), node(2_000))])).await;
@@ -143,7 +143,7 @@ async fn interleaved(seed: u64, compares: Compares) -> Option<String> {
     violation
 }
 
-/// Tries a planted bug until an interleaving breaks the rule that must catch it.
+/// Tries a planted bug in one interleaving after another, until the invariant named `rule` is violated.
 async fn is_caught(name: &str, rule: &str, compares: Compares) {
     for seed in 0..SEEDS {
         let found = interleaved(seed, compares).await.filter(|found| found.starts_with(rule));
@@ -162,7 +162,7 @@ async fn a_paused_scheduler_binds_nothing_twice_and_overfills_nothing() {
     }
 }
 
-/// A binding that does not compare the Pod binds again what the next leader's scheduler has bound.
+/// Without the compare on the Pod, the paused scheduler binds a Pod again that the next leader's scheduler has bound.
 #[tokio::test]
 async fn double_binding_is_caught() {
     is_caught("double binding by a paused scheduler", "BoundOnce", |subject| {
@@ -171,7 +171,7 @@ async fn double_binding_is_caught() {
     .await;
 }
 
-/// A binding that does not compare the node relies on resources that are taken by now.
+/// Without the compare on the node, the paused scheduler binds Pods to a node that no longer has room for them.
 #[tokio::test]
 async fn capacity_checked_by_the_proposer_is_caught() {
     is_caught("capacity checked only by the proposer", "Capacity", |subject| {

@@ -180,7 +180,7 @@ fn an_eviction_is_made_once_and_its_room_is_kept() {
     assert_eq!(condition["reason"], "PreemptionByScheduler");
     assert_eq!(budget["status"]["disruptionsAllowed"], 0);
 
-    // Another scheduler reads what was written.
+    // Put the written Pods into the snapshot, as the scheduler of the next leader would read them.
     for (name, value) in [("p", nominated), ("low", victim)] {
         let node = if name == "low" { "a" } else { "" };
         put(&mut snapshot, name, Pod::read(&pod_key(name), &record(&value, 101)).expect("a pod"), node);

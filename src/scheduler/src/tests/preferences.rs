@@ -123,8 +123,8 @@ fn pods_are_spread_by_default() {
     assert_eq!(places, ["a", "c", "e"]);
 }
 
-/// Nodes that most Pods avoid stay empty, and so look attractive. However many there are, they must not hide the other
-/// nodes from the search.
+/// Nodes that most Pods avoid stay empty, and so would come first in an order by usage. The search examines only a few
+/// nodes, but however many avoided nodes there are, it must still find the others.
 #[test]
 fn avoided_nodes_are_looked_at_last() {
     let taint = |effect: &str| json!({"spec": {"taints": [{"key": "k", "effect": effect}]}});

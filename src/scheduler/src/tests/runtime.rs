@@ -98,7 +98,7 @@ async fn pods_are_pending_with_a_reason_until_there_are_nodes() {
     })
     .await;
 
-    // The Pods belong to `web`. A third node joins.
+    // A third schedulable node joins. Two of the six Pods of the owner `web` have to move to it.
     propose(&replica, vec![put(&key("nodes", "d"), node())]).await;
     let ask = |cluster: &str| SpreadRequest { cluster: cluster.into(), workload: "web".into(), revision: 0 };
     assert_eq!(replica.request_leader(&ask("default"), DEADLINE).await.expect("answered").moves, 2);

@@ -73,7 +73,7 @@ fn only_nodes_that_take_the_pods_count() {
         assert_eq!(moves(&snapshot, "w"), expected, "{extra}");
     }
 
-    // Pods leave a draining node anyway.
+    // No moves are counted away from a draining node, since its Pods leave anyway.
     let mut draining = json!({"spec": {"unschedulable": true}});
     merge(&mut draining, &json!({"spec": {"taints": [{"key": "quilt.sh/draining", "effect": "NoSchedule"}]}}));
     let mut snapshot = cluster([node("a", 1, &draining), node("b", 2, &json!({}))]);

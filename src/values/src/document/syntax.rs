@@ -48,7 +48,7 @@ pub(super) fn cause(text: &[u8], error: &serde_json::Error) -> String {
 pub(super) fn duplicate(text: &[u8], error: &serde_json::Error) -> String {
     let text = String::from_utf8_lossy(text);
 
-    // The key ends with the last quote before the position.
+    // The key ends with the last quote that the parser has read.
     let read = text.get(..=last_read_offset(&text, error)).unwrap_or(&text);
     let end = read.rfind('"').unwrap_or_default();
     let is_escaped = |quote: usize| {

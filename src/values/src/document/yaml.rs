@@ -137,7 +137,7 @@ fn read_documents(text: &str) -> Result<Result<Vec<YamlDocument>, ScanError>, De
                 values = builder.values;
             }
             Event::Scalar(value, style @ (ScalarStyle::Literal | ScalarStyle::Folded), anchor, tag) => {
-                // The parser adds a line break to the last line if it has none.
+                // If the text ends in this block scalar without a line break, the parser adds one. Remove it again.
                 let cut = span.end.byte_offset() == Some(text.len()) && !text.ends_with('\n');
                 let value = if cut { value.trim_end_matches('\n').to_owned().into() } else { value };
                 builder.push(Event::Scalar(value, style, anchor, tag), span.start)?;
@@ -195,7 +195,7 @@ impl<'a> DocumentBuilder<'a> {
         };
 
         allowance::charge_step()?;
-        // More events than values, because keys and the ends of lists and objects are events too.
+        // Allow three events per value, because keys and the ends of lists and objects are events too.
         if self.events.len() >= 3 * MAX_VALUES {
             return Err(DecodeError::TooMany);
         }

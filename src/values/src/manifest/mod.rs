@@ -19,7 +19,8 @@ pub use write::{Format, write};
 
 /// Largest manifest.
 pub const BYTES_MAX: usize = 4 << 20;
-/// Maximum number of objects in one manifest. Each takes a few operations of a transaction, whose number is limited.
+/// Maximum number of objects in one manifest. Each object takes a few operations in a transaction of the store, and a
+/// transaction may have only a limited number of operations.
 pub const OBJECTS_MAX: usize = 1_000;
 /// An upper bound on the combined length of a valid `apiVersion` and `kind`.
 const TYPE_BYTES_MAX: usize = 400;
@@ -85,8 +86,8 @@ pub fn read(text: &str) -> Result<Vec<Document>, ManifestError> {
 
     let found = match parse(text) {
         Ok(found) => found,
-        // A Markdown code fence is valid YAML only inside an indented block of text, so look for one only after an
-        // error.
+        // Look for Markdown code fences only after a parse error. In a text that parses, a fence can only be part of a
+        // multi-line string, and must stay there.
         Err(error) => match fence::content(text) {
             Some(content) => parse(&content)?,
             None => return Err(find_stray_line(text, &error).unwrap_or(error)),

@@ -52,7 +52,7 @@ fn forms() {
         assert_eq!(objects(&form.replace('\n', "\r")), Ok(both()), "with CR: {form}");
     }
 
-    // The items of a list of one kind have no type of their own.
+    // The items of a list of one kind may omit `apiVersion` and `kind`, which are then derived from the list's.
     let list = json!({"apiVersion": "apps/v1", "kind": "DeploymentList", "items": [{"metadata": {"name": "d"}}, null]});
     let expected = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"}});
     assert_eq!(objects(&list.to_string()), Ok(vec![expected]));
@@ -67,7 +67,7 @@ fn tabbed(value: &Value) -> String {
     text.replace("  ", "\t")
 }
 
-/// A fence in the text of an object belongs to that text.
+/// A Markdown code fence inside a string value of an object stays part of that string.
 #[test]
 fn fences_in_values() {
     let text = "kind: ConfigMap\ndata:\n  readme: |\n    ```yaml\n    a: b\n    ```\n";

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
     use crate::document;
 
-    /// kubectl's parser reads each written text as the value on its left.
+    /// Each row is a value and the YAML that is written for it. kubectl's parser reads that YAML back as the value.
     #[test]
     fn text_is_quoted_where_parsers_differ() {
         for (value, written) in [
@@ -189,7 +189,8 @@ mod tests {
     fn any_value(rng: &mut Rng, depth: u32) -> Value {
         match rng.below(if depth == 0 { 6 } else { 10 }) {
             0 => rng.one(&[json!(null), json!(true), json!(i64::MIN), json!(u64::MAX), json!(0)]).clone(),
-            // A whole number that fits is read as an integer.
+            // Use only floats that are fractional or too large for an integer, because other floats are read back as
+            // integers.
             1 => Some(f64::from_bits(rng.draw())).filter(|n| n.fract().abs() > 0.0 || n.abs() > 1e20).into(),
             2..6 => any_text(rng).into(),
             6 | 7 => (0..rng.below(4)).map(|_| any_value(rng, depth - 1)).collect(),

@@ -223,8 +223,8 @@ impl Resolver<'_> {
         None
     }
 
-    /// Returns the reference in `parent` and the data that it names. `fields` are the names of the ConfigMap's and the
-    /// Secret's reference.
+    /// Returns the reference in `parent` and the data that it names. `fields` are the two fields of `parent` that may
+    /// hold the reference: the first for a ConfigMap, the second for a Secret.
     fn follow<'a>(&mut self, parent: &'a Value, fields: [&str; 2]) -> Option<(&'a Value, Arc<Contents>)> {
         let mut references =
             [Referred::ConfigMap, Referred::Secret].into_iter().zip(fields.map(|name| field(parent, &[name])));

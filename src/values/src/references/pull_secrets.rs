@@ -46,7 +46,7 @@ pub(super) fn logins(data: &Contents) -> Vec<Login> {
 fn login(registry: String, entry: &RawValue) -> Option<Login> {
     let entry: Entry = serde_json::from_str(entry.get()).ok()?;
     let mut auth = entry.auth.unwrap_or_default();
-    // `base64` wraps its output, and some tools omit the padding.
+    // Remove line breaks, which the `base64` command inserts, and the padding, which some tools omit.
     auth.retain(|letter| !letter.is_ascii_whitespace() && letter != '=');
 
     let (username, password) = if auth.is_empty() {

@@ -61,7 +61,7 @@ impl<F: ?Sized> Deref for Summary<F> {
 pub struct Meta {
     /// The key under which the object is stored.
     pub key: Key,
-    /// The key behind a pointer, which takes a quarter of the space in an index.
+    /// The same key behind a pointer. Indexes store this pointer, which takes a quarter of the space of a `Key`.
     pub handle: Arc<Key>,
     pub revision: Revision,
     /// `metadata.uid`.

@@ -38,8 +38,8 @@ pub struct PodFacts {
     pub ended: Option<Timestamp>,
     /// Restarts of all containers.
     pub restarts: u64,
-    /// The highest restart count among the regular containers, and among the sidecars. Surplus Pods are ranked by these
-    /// counts.
+    /// The highest restart count among the regular containers, and among the sidecars. A controller that has too many
+    /// Pods uses these counts to choose which ones to delete.
     pub most_restarts: (u32, u32),
     /// A container waits to be started again after a failure, or has failed.
     pub failing: bool,
@@ -153,8 +153,9 @@ impl Facts for PodFacts {
         let init_containers = status.init_container_statuses.unwrap_or_default();
         let all = || containers.iter().chain(&init_containers);
 
-        // Allocations differ from the spec only after a resize. Skipping them otherwise lets the Pods of one template
-        // share their `PodSpec`.
+        // Add the status's `allocatedResources` only if the spec has changed since the Pod was created, because they
+        // differ from the spec only after a resize. Leaving them out otherwise lets the Pods of one template share
+        // their `PodSpec`.
         if meta.generation.is_some_and(|generation| generation > 1) {
             spec.add_allocations(status.allocated_resources, all());
             spec.is_infeasible = conditions

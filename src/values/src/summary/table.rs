@@ -3,6 +3,9 @@
 //!
 //! A summary depends only on key, revision and bytes, and a lookup compares all three. So one table can serve the whole
 //! process.
+//!
+//! A *summary* holds the few fields of one version of a stored object that *readers*, such as controllers and the
+//! scheduler, keep in memory.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -159,7 +162,8 @@ mod tests {
         assert!(found(2, "other").is_none());
         assert!(found(3, "b").is_none());
 
-        // A reader that lags behind does not displace the newer summary, which it will want next.
+        // Reading an older version does not displace the newer summary from the table: the reader that lags behind will
+        // want the newer one next.
         assert_eq!(version(1, "a").expect("read").meta.revision, Revision::new(1));
         assert!(Arc::ptr_eq(&version(2, "b").expect("read"), &held[0]));
         assert_eq!(PARSED.take(), 1);

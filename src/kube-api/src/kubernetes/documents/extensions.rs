@@ -1,5 +1,5 @@
 //! Adds the groups of aggregated APIs (APIServices) to discovery and to the OpenAPI index. Their servers are not asked
-//! here: the leader has stored their answers.
+//! here: the Raft leader has fetched their discovery documents and stored them.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;

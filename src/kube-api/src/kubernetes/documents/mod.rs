@@ -52,7 +52,7 @@ const PARTS_BYTES_MAX: usize = 32 << 20;
 const DOCUMENTS_BYTES_MAX: usize = 4 << 20;
 /// Maximum memory for the custom kinds of all clusters, without schemas.
 const KINDS_BYTES_MAX: usize = 16 << 20;
-/// Approximate memory of one of these kinds.
+/// Approximate memory of one custom kind without its schema.
 const KIND_BYTES: usize = 2 << 10;
 
 /// Caches for documents. They are empty until the first request.

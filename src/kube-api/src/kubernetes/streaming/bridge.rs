@@ -32,7 +32,7 @@ impl Bridge {
     }
 
     /// Returns the subprotocol of the client's WebSocket, and the protocol inside the node's SPDY. Returns `None` if
-    /// the two negotiate a protocol themselves.
+    /// the client and the node negotiate a protocol themselves.
     pub(super) const fn protocols(self) -> Option<(&'static str, &'static str)> {
         match self {
             Self::Bytes => None,

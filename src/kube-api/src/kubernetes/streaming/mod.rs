@@ -76,7 +76,8 @@ pub(crate) async fn connect(
     let mut request = request.clone();
     if *method == Method::GET {
         request.view(ReadAt::Latest).await?;
-        // As in upstream: a WebSocket begins with GET, but a client who may only read must not run commands.
+        // Require the verb `create` as well, as upstream does: a WebSocket begins with GET, but a client who may only
+        // read must not run commands.
         request.attributes = Attributes { verb: "create".into(), ..(*request.attributes).clone() }.into();
     }
     request.review(Operation::Connect, DryRun::Off, build_review_options(&request, subresource)?).await?;

@@ -26,8 +26,8 @@ use crate::store::{PAGE, records};
 use crate::write::delete::{self, DeleteOptions};
 use crate::write::{ObjectWrite, metadata};
 
-/// The `Retry-After` while the status of a budget is still about an earlier spec. Budgets are updated within
-/// milliseconds here.
+/// The `Retry-After` while the status of a PodDisruptionBudget is still about an earlier spec. It is short, because
+/// Quilt's controller updates that status within milliseconds.
 const RETRY_SECONDS: u32 = 1;
 /// A budget with more entries in `disruptedPods` allows no eviction until its controller has caught up.
 const DISRUPTED_PODS_MAX: usize = 2_000;

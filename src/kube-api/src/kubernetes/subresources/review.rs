@@ -55,7 +55,7 @@ fn reviewer(kind: &Kind) -> Option<Reviewer> {
 
 pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
     let reviewer = reviewer(&request.kind).ok_or_else(Problem::no_such_path)?;
-    // A review has no metadata that a Table could show.
+    // Refuse a client that accepts only a Table or metadata, because a review has no metadata to show.
     if negotiate::accept_protobuf(&request.headers).is_none() {
         negotiate::accept(&request.headers, Shapes::ObjectOnly)?;
     }
@@ -161,7 +161,8 @@ impl SentReview<'_> {
     fn subject(&self) -> Identity {
         let texts = |values: &[Value]| values.iter().filter_map(Value::as_str).map(str::to_owned).collect::<Vec<_>>();
         let user = self.text(&["spec", "user"]).to_owned();
-        // A tenant's own keys exist in that tenant's clusters only.
+        // The user `quilt:tenant:NAME` stands for that tenant's API keys, which are valid only in the tenant's own
+        // clusters.
         let tenant = user.strip_prefix("quilt:tenant:").map(str::to_owned);
         let kind = if tenant.is_some() { IdentityKind::Tenant } else { IdentityKind::User };
         let scope = tenant.map_or_else(|| Scope::Cluster(self.authorized.cluster.id.clone()), Scope::Tenant);

@@ -134,7 +134,8 @@ fn validate_spec(ttl_secs: i64, audiences: &[String]) -> Vec<FieldError> {
     errors
 }
 
-/// Binds a token of `account` to the Pod, Secret or Node that `reference` names, so that it ends with that object.
+/// Binds a token of `account` to the Pod, Secret or Node that `reference` names, so that the token becomes invalid when
+/// that object is deleted.
 fn bind(view: &View, cluster: &str, account: &StoredObject, reference: &Value) -> Result<Binding, Problem> {
     let text = |field: &str| field::text_or_empty(reference, &[field]);
     let api_version = text("apiVersion");

@@ -141,7 +141,7 @@ impl PresentedToken {
             let reviewed = token.review(view, &audiences)?;
             reviewed.map(|ReviewedToken { authenticated, audiences, .. }| (Some(authenticated), audiences))
         } else {
-            // All other credentials are for the API.
+            // All other credentials are valid only for the audiences of the Kubernetes API itself.
             audiences.retain(|wanted| api.contains(wanted));
             if audiences.is_empty() { None } else { Some((self.other.authenticate(view, |_| true)?, audiences)) }
         };

@@ -46,8 +46,8 @@ pub(crate) async fn delete(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         request.write(options.dry_run(), |write, view| plan(write, view, &options)).await?;
 
     let returns_object = request.kind.returns_deleted && names_media_type(&request.headers, Shapes::All);
-    // The object is not converted for the answer, because it may have been deleted for the very reason that its
-    // conversion webhook is gone.
+    // If the object would need its conversion webhook, answer with a Status instead. The client may be deleting the
+    // object precisely because that webhook is gone.
     let is_unconverted = |object: &Value| records::is_unconverted(&request.kind, object);
     let object = match answer {
         Deleted::Removed(object) | Deleted::Marked(object) if is_unconverted(&object) => {
@@ -82,7 +82,8 @@ pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Re
 
     let mut list = ListOptions::for_list(&request.query)?;
     if list.read_at == ReadAt::Any {
-        // An older state may lack some of the objects.
+        // Read the latest state even if the client accepts any, because an older state may lack some of the objects to
+        // delete.
         list.read_at = ReadAt::Latest;
     }
 
@@ -123,12 +124,13 @@ pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Re
         }
     }
 
-    // A kind with a conversion webhook gets no list, because a failure of that webhook must not make a finished
-    // deletion fail.
+    // Answer with a Status instead of a list if the kind has a conversion webhook, because a failure of that webhook
+    // must not make a finished deletion fail.
     if names_media_type(&request.headers, Shapes::All) && !request.kind.has_webhook() {
         let renderer = Renderer::new(request, form, include_object);
         match list::respond_with_list(request, renderer, selection, start, list.limit).await {
-            // Deleting took longer than history is kept, so the list is lost.
+            // The deletions took so long that the snapshot from before them has been compacted. Answer with a Status
+            // instead.
             Err(problem) if problem.code() == 410 => {}
             answer => return answer,
         }

@@ -26,7 +26,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     let mut view = request.view(at).await?;
     let mut record = view.get(&key)?;
     if record.is_none() && at == ReadAt::Any {
-        // The local state may be older than the object.
+        // Confirm the absence in the latest state, because this replica may not have applied the object's creation yet.
         view = request.linearizable_view().await?;
         record = view.get(&key)?;
     }

@@ -257,12 +257,13 @@ impl ListReader {
 
             self.after = Some(key.clone());
             if let Remaining::Known(count) = &mut self.remaining {
-                // A list that continues on a later state may find more objects than were counted.
+                // Saturate, because a list that continues on a later state may find more objects than were counted.
                 *count = count.saturating_sub(1);
             }
 
             if self.left == Some(0) {
-                // Whether there is a next page must not depend on an index, which only some replicas have.
+                // Ask whether any record follows, selected or not. The answer must not depend on an index of the
+                // selectors, which only some replicas have.
                 let more = if at + 1 < last { Ok(true) } else { self.candidates.has_records_after(key) };
                 let more = more.map_err(|error| self.read_error(error))?;
                 self.state = if more { ReadState::Full } else { ReadState::End };

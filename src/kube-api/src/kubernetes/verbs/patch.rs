@@ -125,7 +125,7 @@ fn decode_applied(request: &KubeRequest, bytes: &[u8]) -> Result<Decoded, Proble
     let document = document::yaml(bytes)?;
     let validation = request.query.field_validation()?;
 
-    // A body without unknown or duplicate fields is decoded only once.
+    // Fast path: try strict decoding first, so that a body without unknown or duplicate fields is decoded only once.
     if let Ok(decoded) = apply::decode(&*request.kind, document, FieldValidation::Strict) {
         return Ok(decoded);
     }

@@ -61,8 +61,8 @@ fn require_version(request: &KubeRequest, object: &Value) -> Result<(), Problem>
     Err(Status::invalid(resource, &request.name, &[error]).into())
 }
 
-/// Commits what `plan` decides. Also returns warnings: those of admission, one for each field of the object that has no
-/// effect, and one for each list item that a later apply may drop.
+/// Commits the transaction that `plan` builds. Also returns warnings: those of admission, one for each field of the
+/// object that has no effect, and one for each list item that a later apply may drop.
 pub(super) async fn write_object(
     request: &KubeRequest,
     dry_run: DryRun,

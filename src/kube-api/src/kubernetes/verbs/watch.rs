@@ -58,7 +58,8 @@ const REMOVED_EVERY: Duration = Duration::from_millis(20);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Events that are ready are joined into chunks of about this size, since each chunk is an HTTP frame of its own.
 const CHUNK_BYTES: usize = 64 << 10;
-/// A bookmark is left out if the events before it take more than this.
+/// The most bytes of queued events that are sent at once before a bookmark. If more are queued, that bookmark is
+/// skipped.
 const SETTLED_BYTES_MAX: usize = 2 * mailbox::BYTES_MAX;
 
 pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Problem> {
@@ -358,7 +359,7 @@ impl Watcher {
             self.ready = deliveries;
             return Ok(());
         }
-        // These were already on their way when the kind got a webhook, so they have to be converted and matched again.
+        // The feed queued these changes before the kind got a conversion webhook, so convert them and match them again.
         let events = deliveries.iter().map(|delivery| Arc::clone(&delivery.change.event)).collect();
         Box::pin(self.send_events(events, out)).await
     }
@@ -385,7 +386,8 @@ impl Watcher {
             self.state = StreamState::Ended;
             return Ok(());
         };
-        // Defaults can make an object far larger than its record, so a batch is not encoded at once.
+        // Encode events only until the chunk is full, and queue the rest, because defaults can make an object far
+        // larger than its record.
         for event in events {
             let Some(event_type) = EventType::classify(&event, &self.source.interest.selection)? else { continue };
             if out.bytes < CHUNK_BYTES {
@@ -429,7 +431,7 @@ impl Watcher {
                 out.push(render(&self.renderer, EventType::Added, record, self.style.columns)?);
                 self.omit_columns();
             }
-            // Defaults can make objects larger than they are stored.
+            // Stop early if the rendered page is full, because defaults can make objects larger than they are stored.
             if out.bytes > PAGE.bytes {
                 initial.after = Some(key.clone());
                 self.initial = Some(initial);

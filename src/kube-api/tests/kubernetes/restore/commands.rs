@@ -331,7 +331,8 @@ async fn objects_wait_for_a_webhook_whose_server_comes_back() {
             "admissionReviewVersions": ["v1"],
             "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["*"], "resources": ["configmaps"]}]}]})
     };
-    // This webhook is called by URL, so no restored object could make it answer.
+    // The undo fails even with `defer`: this webhook is called by URL, not through a Service, so no restored object
+    // could make it answer.
     plane.post(HOOKS, &hooks(server.client_config("/"))).await.expect(201);
     let request = json!({"undo": id, "defer": true});
     assert_refused(plane.post(RESTORE, &request).await, 500, "failed calling webhook");

@@ -43,7 +43,8 @@ impl Plane {
     }
 }
 
-/// The stored record is not JSON, so every request that parses it fails.
+/// The test stores a record that is not JSON, so every request that parses it fails. A request that succeeds, or is
+/// refused for another reason, has not parsed it.
 #[tokio::test]
 async fn no_object_is_parsed_for_a_user_who_may_not_read_it() {
     let plane = Plane::start_with_things().await;

@@ -87,7 +87,8 @@ async fn a_restore_that_is_cut_finishes_or_changes_nothing() {
     plane.post(RESTORE, &json!({"at": plane.revision()})).await.refusal(409, "Conflict");
 
     let mut transactions = 0;
-    // Run two finishers at once, like an old and a new leader. Time makes no difference any more.
+    // Run two finishers at once, like an old and a new leader. One clock is an hour ahead, which must make no
+    // difference now that the restore has begun.
     while tokio::join!(advance(&plane, 3_600_000), advance(&plane, 0)) != (false, false) {
         transactions += 1;
         assert_eq!(count(&plane, "", "configmaps") % 3, 0, "dependents are in the transaction of their owner");

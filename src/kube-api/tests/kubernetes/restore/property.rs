@@ -45,7 +45,8 @@ async fn write_anything(plane: &Plane, rng: &mut Rng) {
     assert!(response.status < 500, "{}", response.body);
 }
 
-/// Removes the uid, the finalizers and the addresses. An object that was created again keeps its own.
+/// Removes the uid, the finalizers and the cluster IPs before a comparison. If an object was deleted and created again,
+/// a restore leaves it the new values of these fields.
 fn without_identity(mut objects: Objects) -> Objects {
     for object in objects.values_mut() {
         for path in [["metadata", "uid"], ["metadata", "finalizers"], ["spec", "clusterIPs"]] {

@@ -28,7 +28,8 @@ pub(super) fn error(text: &str, error: &ScanError) -> DecodeError {
     found
 }
 
-/// The cause of a syntax error. The first three causes can be located more exactly than the parser does.
+/// The cause of a syntax error. For the first three causes, `error` looks for a more exact position than the parser
+/// reports.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Cause {
     #[error("a tab where YAML allows only spaces: indent with spaces")]

@@ -34,7 +34,8 @@ pub(super) fn before(text: &str, line: usize) -> Option<(usize, usize)> {
     Some((index + 1, line.chars().take_while(|next| next.is_whitespace()).count() + 1))
 }
 
-/// Whether `text` begins with a comment. An unclosed `/*` is a path, such as `[/*]` in a role.
+/// Whether `text` begins with a comment. An unclosed `/*` is not a comment but a URL path, as in `nonResourceURLs:
+/// [/*]` of an RBAC role.
 fn starts_with_comment(text: &str) -> bool {
     text.starts_with("//") || text.strip_prefix("/*").is_some_and(|rest| rest.contains("*/"))
 }

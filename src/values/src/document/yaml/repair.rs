@@ -6,7 +6,8 @@ use serde_saphyr::granit_parser::{ErrorKind, ScanError};
 /// text, so too much does no harm.
 const INDENTATION: usize = 64;
 
-/// Returns `text` with a valid spelling at the place of `error`, or `None` if Kubernetes refuses that place too.
+/// Returns `text` with the syntax at the position of `error` rewritten as valid YAML, or `None` if Kubernetes refuses
+/// that syntax too.
 pub(super) fn repair(text: &str, error: &ScanError) -> Option<String> {
     let (before, rest) = text.split_at_checked(error.marker().byte_offset()?)?;
     match error.kind() {

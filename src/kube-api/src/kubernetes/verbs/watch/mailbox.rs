@@ -116,8 +116,8 @@ pub(super) fn weigh(event: &Event) -> usize {
     CHANGE_OVERHEAD_BYTES + records.map(|record| record.value.len() + record.sealed.len()).sum::<usize>()
 }
 
-/// The feed's end of a mailbox. Dropping it closes the mailbox, so the watcher notices however the feed has let go of
-/// it.
+/// The feed's end of a mailbox. Dropping it closes the mailbox, so the watcher always notices when the feed stops
+/// serving it, whatever the reason.
 pub(super) struct Member(pub(super) Arc<Mailbox>);
 
 impl Drop for Member {

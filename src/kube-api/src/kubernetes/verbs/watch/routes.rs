@@ -132,8 +132,8 @@ impl Routes {
         self.last_id += 1;
         let id = self.last_id;
 
-        // The least used terms are chosen, because selectors often share one term, such as `tier=web`, and differ in
-        // another.
+        // Index the group by the terms that the fewest other groups use, because selectors often share one term, such
+        // as `tier=web`, and differ in another.
         let users =
             |lookup: &Lookup| lookup.terms.iter().flat_map(|term| self.find(*term)).take(COUNTED_GROUPS_MAX).count();
         let mut lookup = interest.list_lookups(&self.hasher).into_iter().min_by_key(users).unwrap_or_default();

@@ -76,7 +76,8 @@ impl ChangeSource {
                 continue;
             }
 
-            // The cursor is polled before subscribing, which also checks that the start has not been compacted.
+            // Poll the cursor before subscribing. This also checks that the revision from which it reads has not been
+            // compacted.
             let ready = self.cursor.next().now_or_never();
             let batch = match ready {
                 Some(batch) => batch?,
@@ -95,7 +96,7 @@ impl ChangeSource {
         }
     }
 
-    /// Brings the position up to date for a bookmark. Returns the changes that have to be sent before that.
+    /// Brings the position up to date for a bookmark. Returns the changes that have to be sent before the bookmark.
     pub(super) async fn settle(&mut self) -> VecDeque<Delivery> {
         if let Some(subscription) = &self.subscription {
             subscription.advance().await;
