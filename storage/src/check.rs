@@ -139,7 +139,7 @@ fn check_state(state: &Path, report: &mut Report) -> Result<(), HomeError> {
                 }
             }
 
-            // Rows that cannot be read were reported above.
+            // Compare the rows with the state's hash. Ignore a failure to read them, which the loop above has reported.
             if let Ok(audit) = audit(&RocksStore::new(db, DamageMarker::detached()))
                 && !audit.matches()
             {

@@ -65,9 +65,10 @@ const MANIFEST_BYTES_MAX: usize = 1 << 20;
 /// Size of a table. Snapshots are sent table by table, and a table that the receiver already has is not sent again.
 const FILE_BYTES: u64 = 64 << 20;
 
-/// Tables of the log that may wait for compaction before its writes do. Both databases share one compaction thread with
-/// the lowest priority, which the state can occupy for minutes on a busy host. RocksDB's default would stop the log at 36
-/// tables, and the replica would exit as if its disk had stalled. There is a limit because a read opens all these tables.
+/// How many level-0 tables of the log may wait for compaction before RocksDB holds back writes to the log. Both
+/// databases share one compaction thread with the lowest priority, which the state can occupy for minutes on a busy
+/// host. RocksDB's default would stop the log at 36 tables, and the replica would exit as if its disk had stalled.
+/// There is a limit because a read opens all these tables.
 const LOG_LEVEL_ZERO_TABLES_MAX: i32 = 500;
 
 /// Column family of the *marks*, all rows of the log that are not entries: vote, committed entry and purged position.
@@ -109,7 +110,8 @@ fn log_families(memory: &Memory) -> [ColumnFamilyDescriptor; 2] {
     entries.set_max_bytes_for_level_base(4 * FILE_BYTES);
 
     let mut marks = base_options();
-    // A write-ahead log takes the size of the largest memtable on the disk, from its first byte on.
+    // Limit this memtable too, although it stays nearly empty: RocksDB preallocates as much disk space for each
+    // write-ahead log as the largest memtable may hold.
     marks.set_write_buffer_size(memory.log_memtable_bytes / 2);
 
     for family in [&mut entries, &mut marks] {
@@ -147,8 +149,8 @@ pub(crate) fn open_state(dir: &Path, memory: &Memory, cache: &Cache, presence: P
     options.create_if_missing(presence == Presence::Create);
     options.create_missing_column_families(presence == Presence::Create);
 
-    // After a crash all families must be at the same log entry, and there is no write-ahead log to make up for
-    // differences.
+    // Flush all families together: after a crash they must be at the same log entry, and there is no write-ahead log to
+    // make up for differences.
     options.set_atomic_flush(true);
     options.set_db_write_buffer_size(memory.state_memtable_bytes);
 
@@ -162,7 +164,7 @@ pub(crate) fn open_state(dir: &Path, memory: &Memory, cache: &Cache, presence: P
 /// pages that a sync of the log would have to wait for. The test file has no name, so nothing is left behind.
 fn supports_direct_io(dir: &Path) -> bool {
     let unnamed = OFlags::TMPFILE | OFlags::WRONLY | OFlags::DIRECT;
-    // The directory of a new database does not exist yet.
+    // Test the nearest existing ancestor, because the directory of a new database does not exist yet.
     let existing = dir.ancestors().find(|ancestor| ancestor.is_dir());
     existing.is_some_and(|dir| rustix::fs::open(dir, unnamed, Mode::RUSR | Mode::WUSR).is_ok())
 }
@@ -224,9 +226,11 @@ fn base_options() -> Options {
     // Without direct IO, write dirty pages to disk in small steps, so that a sync of the log does not wait for a whole
     // table.
     options.set_bytes_per_sync(1 << 20);
-    // With direct IO, this is the size of a write. Each step of a sync of the log waits behind one.
+    // With direct IO, this is the size of one write to a table. Keep it small, because each step of a sync of the log
+    // may wait behind one such write.
     options.set_writable_file_max_buffer_size(128 << 10);
-    // A sync of the log also waits behind the reads of a compaction, which are 2 MiB each by default.
+    // Keep the reads of a compaction small too, because a sync of the log also waits behind them. They are 2 MiB each
+    // by default.
     options.set_compaction_readahead_size(256 << 10);
 
     options.set_log_level(LogLevel::Warn);
@@ -295,7 +299,7 @@ mod tests {
             db.put_cf(family, key(number), [0; 8 << 10]).expect("written");
         }
         db.flush_cf(family).expect("flushed");
-        // Only tables of level 0 keep their index in memory.
+        // Compact the table out of level 0, because tables of level 0 keep their whole index in memory.
         db.compact_range_cf(family, None::<&[u8]>, None::<&[u8]>);
 
         rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::EnableCount);
@@ -318,7 +322,7 @@ mod tests {
             rocksdb::CompactionDecision::Keep
         });
         let db = DB::open(&options, dir).expect("opens");
-        // The first compactions may only move a table, without the filter.
+        // Flush many tables, because the first compactions may only move a table, without calling the filter.
         for _ in 0..12 {
             db.put("key", "value").expect("written");
             db.flush().expect("flushed");
@@ -355,8 +359,8 @@ mod tests {
     #[test]
     fn statistics_show_when_waiting_tables_hold_back_writes() {
         let dir = tempfile::tempdir().expect("a directory");
-        // This comes first: opening the state lowers the priority of the compaction thread, and a busy host may then
-        // not run it.
+        // Occupy the compaction thread before opening the state. Opening it lowers the priority of that thread, and a
+        // busy host may then not run it.
         let _occupied = occupy_compaction_thread(&dir.path().join("other"));
         let memory = Memory::default();
         let db =

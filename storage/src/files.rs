@@ -61,7 +61,7 @@ pub(crate) fn checksum_with_pauses(path: &Path, pauses: &Mutex<Duration>) -> io:
         sum.update(buffer.get(..read).unwrap_or_default());
         length += read as u64;
 
-        // Small files cost too little to wait for.
+        // Sleep only after a full buffer: a small file costs too little to need a pause.
         if read == READ_BYTES {
             let mut left = pauses.lock();
             let pause = (began.elapsed() * 15).min(*left);

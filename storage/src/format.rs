@@ -181,7 +181,8 @@ pub(crate) fn write(dir: &Path, stored: &IdentityFile, level: &FeatureLevel) -> 
     let mut text = format!("format = {format}\ncluster = {cluster}\nreplica = {replica}\nepoch = {epoch}\n");
     if format > FORMAT_WITHOUT_LEVEL {
         let FeatureLevel { level, release } = level;
-        // The name of the release comes from another replica. A line break in it would add fields to the file.
+        // Remove control characters: the name of the release comes from another replica, and a line break in it would
+        // add fields to the file.
         let release: String = release.chars().filter(|c| !c.is_control()).collect();
         text.push_str(&format!("feature_level = {level}\nrelease = {release}\n"));
     }

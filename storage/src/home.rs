@@ -163,7 +163,8 @@ impl Home {
                 }
                 (state, None)
             }
-            // The vote is lost as well: under its old id, the replica could vote twice in one term.
+            // The log is empty too, so the vote is lost. Refuse to start: under its old id, the replica could vote
+            // twice in one term.
             OpenedState::Damaged(reason) if log_is_empty => return Err(HomeError::Damaged { dir: dir.into(), reason }),
             OpenedState::Damaged(reason) => {
                 tracing::error!(reason, "the state is damaged or missing, and has to be restored");

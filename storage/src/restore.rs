@@ -104,8 +104,8 @@ pub fn restore(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Resul
     for name in home::DATA.iter().rev() {
         let from = new.join(name);
         let to = dir.join(name);
-        // A directory here was left by an interrupted restore into the same epoch, which has already moved the earlier
-        // data to `before-<epoch>`.
+        // Delete any directory that is still at the target. It was left by an interrupted restore into the same epoch,
+        // which has already moved the earlier data to `before-<epoch>`.
         files::remove_dir(&to).map_err(io_error(&to))?;
         std::fs::rename(&from, &to).map_err(io_error(&to))?;
         files::sync_dir(dir).map_err(io_error(dir))?;
@@ -125,7 +125,7 @@ pub fn check_target(dir: &Path, identity: &Identity, epoch: u64) -> Result<(), H
     if stored.epoch == epoch {
         return Err(HomeError::AlreadyRestored { dir: dir.to_owned(), epoch });
     }
-    // The later epoch may have assigned revisions that this one would assign again.
+    // Refuse to replace a later epoch: it may have assigned revisions that the restored epoch would assign again.
     if stored.epoch > epoch {
         return Err(HomeError::OlderEpoch { dir: dir.to_owned(), found: stored.epoch, epoch });
     }
@@ -151,7 +151,8 @@ fn build(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Result<Epoc
     let stored = IdentityFile::new(options.identity.clone(), options.epoch);
     format::write(dir, &stored, &manifest.level())?;
 
-    // Opening checks the directory. New replicas need the snapshot, since no replica has the entries before this log.
+    // Open the new directory, which checks it, and build a snapshot. Replicas that join need that snapshot, since no
+    // replica has the entries before this log.
     Home::open(dir, options.identity.clone())?.snapshots.build()?;
     Ok(summary)
 }

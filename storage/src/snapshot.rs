@@ -345,7 +345,7 @@ impl Snapshots {
         let snapshots_dir = snapshots_dir(&self.shared.home);
         let dir = snapshots_dir.join(manifest.id());
         let mut newest = self.shared.newest.lock();
-        // A later snapshot may have been received while this one was built.
+        // Discard this snapshot if one that is at least as new was received while this one was built.
         if let Some(newest) = newest.as_ref().filter(|newest| newest.manifest.position() >= manifest.position()) {
             files::remove_dir(unfinished).map_err(io_error(unfinished))?;
             return Ok(newest.clone());

@@ -104,7 +104,7 @@ impl RocksStore {
         let mut cursor = db.raw_iterator_cf_opt(cf(&db, family)?, options);
         cursor.seek(from);
 
-        // For the error message: the damage is at or after the last row that was read.
+        // Remember the last row that was read, so that an error message can say at or after which key the damage is.
         let mut last = from.to_vec();
         while let Some((key, value)) = cursor.item() {
             last.clear();

@@ -55,7 +55,7 @@ impl DatabaseStatistics {
             pending_compaction_bytes: read_sum(properties::ESTIMATE_PENDING_COMPACTION_BYTES),
             table_bytes: read_sum(properties::LIVE_SST_FILES_SIZE),
             memtable_bytes: read_sum(properties::SIZE_ALL_MEM_TABLES),
-            // The families of the state share one cache, and each reports all of it.
+            // Take the maximum, not the sum: the families of the state share one cache, and each reports all of it.
             block_cache_bytes: read_max(properties::BLOCK_CACHE_USAGE),
             table_reader_bytes: read_sum(properties::ESTIMATE_TABLE_READERS_MEM),
         }

@@ -27,8 +27,8 @@ pub struct Histogram<T = ()> {
     attached: PhantomData<T>,
 }
 
-/// The values below which a share of all values lies: `p0_1` is one in a thousand, `p50` is half of them, `p99_9` is
-/// all but one in a thousand.
+/// Percentiles of the counted values: one value in a thousand lies below `p0_1`, half of the values below `p50`, and
+/// all but one in a thousand below `p99_9`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are the shares")]
 pub struct PercentileStats {

@@ -87,13 +87,14 @@ impl QueuePools {
             return Ok(WriteClaims { _open: Some(open), _sent: None });
         }
 
-        // A timeout is reported as "not applied" rather than as overload, because its usual cause is the lack of a
-        // leader.
+        // A timeout is reported as "not applied" rather than as overload, because its usual cause is that there is no
+        // leader to answer the writes that fill the pool.
         let sent = take_within(&self.sent_writes, holder, bytes, deadline).await.ok_or(ProposeError::NotApplied)?;
         Ok(WriteClaims { _open: Some(open), _sent: Some(sent) })
     }
 
-    /// Waits until a background write may be queued.
+    /// Waits until a background write (an Event of a controller, the scheduler or an agent) may join the leader's
+    /// queue.
     pub(crate) async fn admit_background(
         &self,
         holder: &Holder,

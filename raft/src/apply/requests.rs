@@ -126,7 +126,7 @@ struct Table {
 /// A batch of requests for the leader.
 pub(crate) struct Outgoing {
     pub(crate) session: u64,
-    /// The client has received all outcomes below this sequence number.
+    /// Every request of the session with a lower sequence number has been answered.
     pub(crate) answered_below: u64,
     pub(crate) txns: Vec<(Arc<Txn>, Option<LeaderId>)>,
     pub(crate) trace_ids: Vec<TraceId>,
@@ -342,8 +342,8 @@ impl Requests {
         }
     }
 
-    /// Records that the leader rejected a request at a limit. A request that was sent only once is answered. One that
-    /// an earlier attempt may have got into the log is resent.
+    /// Records that the leader rejected a request at a limit. A request that was sent only once is answered as
+    /// overloaded. Any other request stays open and is resent, because an earlier attempt may have put it into the log.
     pub(crate) fn shed(&self, session: u64, sequence: u64, limit: &'static str) {
         let mut table = self.table.lock();
         if table.session == Some(session) && table.open.get(&sequence).is_some_and(|open| open.sends == 1) {
@@ -428,8 +428,8 @@ impl Requests {
                 self.wake.notify_one();
             }
             Some(session) if !machine.session_is_open(session) => {
-                // Another process has registered with this replica's id. Nothing of the old session can be applied any
-                // more, and what was applied before has been answered above.
+                // Another process has registered with this replica's id. No request of the old session can be applied
+                // any more, and the caller has already answered those that are known to have been applied.
                 tracing::error!(session, "another process with this replica's id has closed its session");
                 table.session = None;
                 table.due.clear();
@@ -510,7 +510,8 @@ impl Table {
                 None => false,
                 // A fenced request is sent once: its leadership either has appended it or never will.
                 Some(_) if open.fence.is_some() => false,
-                // A write that the link cannot carry must not block the connection beyond its deadline.
+                // Do not resend to the same leadership after the deadline: a write that the link cannot carry would
+                // keep blocking the connection.
                 Some(at) => all || !open.is_under_way && now >= at + RESEND_AFTER && now < open.deadline,
             };
 

@@ -24,7 +24,7 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for taking a snapshot, which flushes the state and checksums new files.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
-/// How much longer a snapshot may take if it is not urgent.
+/// The total time for which taking a snapshot may pause if the snapshot is not urgent.
 const SNAPSHOT_PAUSES: Duration = Duration::from_secs(20);
 /// With snapshots under way, the log may grow to this many times its usual size.
 const FOR_SNAPSHOTS_MAX: u64 = 8;
@@ -161,7 +161,8 @@ impl Retention {
     }
 }
 
-/// openraft ignores a request for a snapshot while it builds one, which may be too old. So the request is repeated.
+/// How often the request for a snapshot is repeated. openraft ignores the request while it builds an earlier snapshot,
+/// which may not cover the wanted index.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
 
 /// Builds a snapshot that covers `index`.

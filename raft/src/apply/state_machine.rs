@@ -185,7 +185,8 @@ impl Applier {
         });
 
         let began = TypeConfig::now();
-        // Readers must learn of the removals before the rows are gone.
+        // Announce which rows these entries remove before applying them, so that a concurrent reader does not take the
+        // missing rows for the real state.
         let changing = listeners.applied.metering().changing();
         listeners.applied.announce_removals(entries.clone());
 
@@ -265,7 +266,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some(batch) = batches.next().await {
             let mut batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
 
-            // A batch ends at each multiple of `MILESTONE`, so that every replica records its hash there.
+            // End a batch at each log index that is a multiple of `MILESTONE`, so that all replicas record the hash of
+            // their state at the same indexes and can compare the hashes.
             while let Some(at) = batch.iter().position(|(entry, _)| entry.log_id.index.is_multiple_of(MILESTONE)) {
                 let rest = batch.split_off(at + 1);
                 self.apply_batch(std::mem::replace(&mut batch, rest)).await?;

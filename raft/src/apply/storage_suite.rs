@@ -70,8 +70,8 @@ impl RaftStateMachine<TypeConfig> for SuiteMachine {
         self.machine.applied_state().await
     }
 
-    /// One case skips an index, which a log never does and the real state machine takes for a lost entry. Blank
-    /// entries, which every leader may append, fill the gap.
+    /// One test case of the suite skips a log index. A real log never does, so the real state machine would take the
+    /// gap for a lost entry. This method fills the gap with blank entries, which every leader may append.
     async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
@@ -210,7 +210,8 @@ async fn an_empty_state_gets_no_snapshot() {
     }
 }
 
-/// The suite passes with the log in memory. One case starts over a state that contradicts the log (openraft #1892).
+/// The suite passes with the log in memory. One of its test cases starts Raft with a state that contradicts the log
+/// (openraft #1892).
 #[test]
 fn openraft_suite_on_memory() {
     TypeConfig::run(async { Suite::test_all(OnMemory).await }).expect("the suite passes");

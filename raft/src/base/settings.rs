@@ -7,8 +7,8 @@ use openraft::SnapshotPolicy;
 use crate::base::duration::millis;
 use crate::base::error::OpenError;
 
-/// Timing of heartbeats and elections on a calm host. Where messages are delayed, leases and elections take longer
-/// ([`crate::election`]).
+/// Timing of heartbeats and elections on a host where messages are not delayed. Where they are, leases and elections
+/// take longer ([`crate::election`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Time between two heartbeats of the leader.
@@ -40,8 +40,8 @@ impl Timing {
     }
 }
 
-/// Longest wait for the answer to a heartbeat. Waiting is free: a second request on the same
-/// connection would arrive no sooner, and a lost connection ends the wait.
+/// Longest wait for the answer to a heartbeat. A shorter limit would gain nothing: a second request on the same
+/// connection would arrive no sooner, and a lost connection ends the wait anyway.
 const ANSWERED_WITHIN_MS: u64 = 2_000;
 
 /// Longest transfer of one snapshot, including its installation.
@@ -57,7 +57,7 @@ pub(crate) fn config(cluster: &str, timing: Timing) -> Result<openraft::Config, 
         enable_tick: false,
         enable_elect: false,
         heartbeat_interval: ANSWERED_WITHIN_MS,
-        // How long a candidate waits for a vote, which takes two syncs.
+        // How long a candidate waits for a vote. This includes two syncs to disk: of its own vote and of the voter's.
         election_timeout_min: millis(LEASE_MAX),
         election_timeout_max: ANSWERED_WITHIN_MS + millis(LEASE_MAX.max(timing.lease())),
         // A replica that cannot win must not disturb a working leader with a higher term.

@@ -33,7 +33,7 @@ pub enum Stage {
     Webhook,
     /// The request waits for a leader, or for the answer of one of the leader's services.
     Forward,
-    /// The leader has been sent the write, and a majority stores it.
+    /// The write has been sent to the leader, and the request waits until a majority has stored it.
     Sync,
     /// This replica applies the write.
     Apply,

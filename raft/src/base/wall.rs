@@ -20,7 +20,8 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 
 /// Clocks that differ by more than this raise an alarm.
 const APART_MS_MAX: u64 = 10_000;
-/// How precisely the clock of a peer is known. An answer that takes longer is not used, and a smaller error is not corrected.
+/// How precisely the clock of a peer is known. A peer's answer that takes longer than this is ignored, and this host's
+/// clock is not corrected if it is off by less.
 const PRECISION_MS: u64 = 2_000;
 
 /// Wall time: this host's clock, unless the clocks of a majority of the replicas are all ahead of it or all behind it.

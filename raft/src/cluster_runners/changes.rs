@@ -45,7 +45,8 @@ pub struct Changes {
     holder: Holder,
 }
 
-/// A permit for a few milliseconds of work that is not urgent. Among the clusters of a tenant, one has it at a time.
+/// A permit for a few milliseconds of work that is not urgent. Only one cluster of a tenant holds such a permit at a
+/// time.
 pub struct Turn {
     _claim: Option<Claim>,
 }
@@ -74,7 +75,8 @@ fn merge_versions(events: &[Arc<Event>]) -> Vec<Arc<Event>> {
 }
 
 impl Changes {
-    /// Fills the index of a new runner, and watches from there.
+    /// Fills the index of a new runner from a list of the cluster's objects, and starts to watch at the revision of
+    /// that list.
     pub(super) async fn load<R: ClusterRunner>(
         common: &Common<R>,
         cluster: &str,
@@ -113,7 +115,7 @@ impl Changes {
         })
     }
 
-    /// Like [`EventStream::next`], but returns an empty batch once when the cluster ceases to be active.
+    /// Like [`EventStream::next`], but returns one empty batch when the cluster has not changed for `idle_after`.
     ///
     /// # Errors
     /// See [`WatchError`].
@@ -196,7 +198,7 @@ impl Changes {
         !self.is_active() && self.bytes <= IDLE_BYTES_MAX
     }
 
-    /// Waits for a turn. The future keeps its place in the line, and has to be polled until it completes.
+    /// Waits for a `Turn`. The future holds a place in the queue of waiters, so it has to be polled until it completes.
     #[must_use]
     pub fn take_turn(&self) -> BoxFuture<'static, Turn> {
         let turns = (TypeConfig::now() >= self.urgent_until).then(|| Arc::clone(&self.turns));

@@ -23,15 +23,17 @@ use crate::base::types::TypeConfig;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
-/// From this share of the limit on, the controllers of the largest cluster create nothing.
+/// From this percentage of the process's memory limit on, the controllers of the largest cluster create nothing.
 const CROWDED_PERCENT: u64 = 70;
 /// From this share of the limit on, the largest cluster is set aside.
 const FULL_PERCENT: u64 = 85;
-/// Freed memory stays in the process for a while, and is used again. So after a cluster was set aside, only growth by
-/// this share counts, unless the process has more than [`ALWAYS_PERCENT`].
+/// Freed memory stays in the process for a while, and is used again. So after a cluster was set aside, no further
+/// cluster is restricted until the process has grown by this percentage of the limit, or uses more than
+/// [`ALWAYS_PERCENT`].
 const GROWTH_PERCENT: u64 = 2;
 const ALWAYS_PERCENT: u64 = 93;
-/// If all caches together are estimated at less than this share, they are not the cause.
+/// If all caches together are estimated at less than this percentage of the limit, they are not the cause of a memory
+/// shortage, and no cluster is restricted.
 const CACHES_PERCENT_MIN: u64 = 12;
 /// Memory is measured whenever the estimate of a cache has changed by this much.
 const CHECK_BYTES: u64 = 256 << 10;
@@ -66,7 +68,7 @@ struct Caches {
 }
 
 impl ClusterMemory {
-    /// Creates the account for a process with this limit. `used_bytes` measures the process.
+    /// Creates the memory accounting for a process with this limit. `used_bytes` measures the process.
     #[must_use]
     pub fn new(limit_bytes: u64, used_bytes: impl Fn() -> Option<u64> + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self {
@@ -79,7 +81,7 @@ impl ClusterMemory {
         })
     }
 
-    /// Creates an account that never sets a cluster aside.
+    /// Creates a memory accounting that never sets a cluster aside.
     #[must_use]
     pub fn unlimited() -> Arc<Self> {
         Self::new(u64::MAX, || None)
@@ -89,12 +91,13 @@ impl ClusterMemory {
         self.limit_bytes / 100 * percent
     }
 
-    /// Measures the process, and decides about the largest cluster.
+    /// Measures the memory of the process, and decides whether the largest cluster becomes crowded or is set aside.
     fn check(&self, now: Instant) {
         let Some(used) = (self.used_bytes)() else { return };
         let mut caches = self.caches.lock();
 
-        // The runners of a cluster that was just set aside may still be adding to their caches.
+        // The runners of a cluster that was just set aside may still be adding to their caches. Until they have
+        // stopped, do not count growth, so that no other cluster is blamed for it.
         let is_stopping = caches.aside.iter().any(|(cluster, at)| now < *at && caches.sizes.contains_key(cluster));
         caches.least_bytes = if is_stopping { used } else { caches.least_bytes.min(used) };
 
@@ -205,7 +208,8 @@ impl ClusterMemory {
         self.caches.lock().aside.remove(cluster);
     }
 
-    /// Leader and followers have different limits, so all clusters are tried again when the role changes.
+    /// Records whether this replica leads. A follower sets clusters aside earlier than a leader, so all clusters that
+    /// are set aside are tried again when the role changes.
     pub(crate) fn set_leading(&self, is_leading: bool) {
         let mut caches = self.caches.lock();
         if caches.is_leading != is_leading {
@@ -220,8 +224,8 @@ impl ClusterMemory {
 }
 
 impl Caches {
-    /// The largest cluster with runners; a cluster that is being tried again goes first. `None` if all of them together
-    /// are smaller than `total_min`.
+    /// The largest cluster with runners, except that a cluster that is being tried again is chosen before any other.
+    /// `None` if the caches of all clusters with runners together are smaller than `total_min`.
     fn largest(&self, total_min: u64, now: Instant) -> Option<String> {
         let running = || self.sizes.iter().filter(|(cluster, _)| self.aside.get(*cluster).is_none_or(|at| *at <= now));
         if running().map(|(_, size)| size).sum::<u64>() < total_min {
@@ -285,7 +289,7 @@ impl CacheSize {
     }
 
     fn set_bytes(&mut self, bytes: u64) {
-        // The addition wraps around as well, so a smaller size lowers the sum.
+        // If the cache has shrunk, the difference wraps around. So does `fetch_add`, which therefore lowers the sum.
         self.memory.estimated_bytes.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
         self.bytes = bytes;
     }
@@ -320,7 +324,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Creates an account of 100 MiB on a leader, and the number of MiB that the process uses.
+    /// Creates the accounting of a leader with a limit of 100 MiB. Also returns the number of MiB that the process
+    /// seems to use, for the test to set.
     fn memory() -> (Arc<ClusterMemory>, Arc<AtomicU64>) {
         let used = Arc::new(AtomicU64::new(0));
         let measured = Arc::clone(&used);
@@ -403,7 +408,7 @@ mod tests {
         assert!(!memory.is_aside("large", TypeConfig::now()));
     }
 
-    /// Small clusters stay when something else has taken the memory.
+    /// Small clusters are neither crowded nor set aside when something other than the caches has taken the memory.
     #[tokio::test]
     async fn small_clusters_are_not_the_cause() {
         let (memory, used) = memory();

@@ -53,9 +53,9 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 /// Pause before a runner that failed, or the watch of the clusters, is restarted.
 const RESTART_AFTER: Duration = Duration::from_millis(500);
 const READ_DEADLINE: Duration = Duration::from_secs(5);
-/// The most requests to run now that may wait at one runner.
+/// The most requests from `run_now` that may wait at one runner.
 const RUN_REQUESTS_MAX: usize = 16;
-/// A runner stays for this long after the last change of its cluster.
+/// A runner is kept in memory for this long after the last change of its cluster.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// For this long a new leader works only for clusters that change, so that the work that has waited for a leader gets
 /// all of its CPU time.
@@ -85,8 +85,9 @@ pub trait ClusterRunner: Send + 'static {
     /// Whether the index has objects that need the leader's attention as time passes. Such a cluster is never idle.
     fn has_timed_objects(&self) -> bool;
 
-    /// Follows the changes and acts on them, beginning with what the index shows to be left. Returns when nothing is left
-    /// and [`Changes::is_idle`]. The future is dropped when the leadership ends, and made again after an error.
+    /// Follows the changes and acts on them, beginning with the unfinished work that the index shows. Returns when no
+    /// work is left and [`Changes::is_idle`]. The future is dropped when the leadership ends, and this method is called
+    /// again after an error.
     fn lead(&mut self, leader: LeaderId, changes: &mut Changes)
     -> impl Future<Output = Result<(), RunnerError>> + Send;
 
@@ -150,7 +151,8 @@ pub struct ClusterRunners<M> {
     check_after: Duration,
     /// The leadership under which the runners act.
     leader: watch::Sender<Option<LeaderId>>,
-    /// Changes `check_after` after a leadership has begun. Tasks of clusters without changes wait for this instead of `leader`.
+    /// Signals, `check_after` after a leadership has begun, that each cluster must be checked for unfinished work. The
+    /// tasks of clusters without recent changes wait for this signal instead of `leader`.
     check_due: watch::Sender<()>,
     running: Mutex<HashMap<String, RunnerHandle<M>>>,
 }
@@ -191,7 +193,8 @@ impl Directory {
     }
 }
 
-/// Reads the tenant from the record of a cluster. The built-in cluster may have none, and its tenant has the same id.
+/// Reads the tenant from the record of a cluster. The built-in cluster may have no record; the id of its tenant is the
+/// id of the cluster.
 fn read_holder(cluster: &str, record: &[u8]) -> Holder {
     let tenant = decode::<DirectoryFields>(record).unwrap_or_default().tenant_id;
     Holder::tenant(if tenant.is_empty() { cluster } else { &tenant })
@@ -436,7 +439,8 @@ impl<M: Send + 'static> ClusterRunners<M> {
     }
 }
 
-/// Calls `each` for the records of one resource that is stored outside any cluster, and watches them from there.
+/// Calls `each` for the records of one resource that is stored outside any cluster, and returns a watch of their later
+/// changes.
 async fn list(replica: &Replica, resource: &str, each: impl FnMut(&Key, &Record)) -> Result<EventStream, RunnerError> {
     let prefix = KeyPrefix::resource("", "quilt.sh", resource)?;
     let listed = std::slice::from_ref(&prefix);

@@ -26,7 +26,7 @@ use crate::replica::Replica;
 use crate::state::hub::EventStream;
 use crate::state::view::Consistency;
 
-/// A follower collects changes for this long, so that a write does not wake its runners.
+/// A follower collects changes for this long before it updates an index, so that not every write wakes its runners.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
 /// The check of one cluster holds up the check of the next for at most this long.
 const CHECK_TURN: Duration = Duration::from_millis(20);
@@ -49,8 +49,8 @@ impl<R: ClusterRunner> Common<R> {
         Self { replica, name: runners.name, idle_after: runners.idle_after, new, count }
     }
 
-    /// Logs why something is restarted. The lack of a leader is not logged here: it is reported elsewhere, and would be
-    /// repeated for every cluster.
+    /// Logs why a runner, or the watch of the clusters, is restarted. The lack of a leader is logged only at debug
+    /// level: it is reported elsewhere, and would be repeated for every cluster.
     pub(super) fn report(&self, error: &RunnerError, cluster: &str) {
         if matches!(error, RunnerError::NotLeader | RunnerError::Read(ReadError::NoLeader | ReadError::Stopped)) {
             tracing::debug!(%error, runner = self.name, cluster, "restarting");
@@ -121,8 +121,8 @@ impl<R: ClusterRunner> Task<R> {
         }
     }
 
-    /// Waits for a reason to load the index. A check is due soon after this replica begins to lead, and when the settings
-    /// change while it leads.
+    /// Waits for a reason to load the index. A check is due soon after this replica begins to lead, and when the record
+    /// with the cluster's settings changes while this replica leads.
     async fn sleep(
         &mut self,
         inbox: &mut RunnerInbox<R::Message>,
@@ -155,7 +155,7 @@ impl<R: ClusterRunner> Task<R> {
         Wake { cause, from: Some(events.position()), claim }
     }
 
-    /// Loads the index, and keeps it until the cluster is idle. Returns the watch from there on.
+    /// Loads the index, and keeps it until the cluster is idle. Returns the watch of the cluster's later changes.
     async fn serve(&mut self, runner: &mut R, wake: &Wake) -> Result<EventStream, RunnerError> {
         let count = self.common.count.clone();
         count.inc();
@@ -215,7 +215,8 @@ impl<R: ClusterRunner> Task<R> {
                 }
                 let checked = async {
                     check_due.changed().await?;
-                    // Thousands of runners would fill the thread's queue if they all began at once.
+                    // Wait for a permit first: thousands of runners would fill the thread's queue if they all began at
+                    // once.
                     let _turn = turn.await;
                     host::yield_now().await;
                     Ok(())
@@ -252,7 +253,8 @@ impl Followed {
 
 /// Releases the claim, which is this cluster's permit to run its check, when `work` completes, or after [`CHECK_TURN`].
 async fn hold_for_a_turn<T: Send>(claim: Option<Claim>, work: impl Future<Output = T> + Send) -> T {
-    // Another task keeps the claim, because a single poll of `work` can take minutes.
+    // A separate task holds and releases the claim, because a single poll of `work` can take minutes, during which this
+    // task could not notice the timeout.
     let (_working, ended) = oneshot::channel::<()>();
     if let Some(claim) = claim {
         TypeConfig::spawn(async move {
@@ -283,8 +285,8 @@ async fn lead<R: ClusterRunner>(
     changes: &mut Changes,
 ) -> Result<(), RunnerError> {
     loop {
-        // After this read, a write whose outcome is unknown, the runner's own included, has been applied or never will
-        // be.
+        // Begin with a linearizable read. After it, every earlier write whose outcome is unknown, the runner's own
+        // included, has been applied or never will be, so the runner does not act on an outdated index.
         let error = match common.replica.read(Consistency::Linearizable, READ_DEADLINE).await {
             Ok(view) => {
                 changes.catch_up(runner, view.revision()).await?;

@@ -228,7 +228,7 @@ async fn an_idle_cluster_has_no_runner() {
     scene.replica.shutdown().await;
 }
 
-/// The index of a large cluster stays, since loading it takes long.
+/// The index of a large cluster stays in memory, since loading it takes long.
 #[tokio::test]
 async fn a_large_cluster_is_never_idle() {
     let mut scene = Scene::start(["a", "b", "c"].map(|name| put("configmaps", name, 1 << 20)).into()).await;
@@ -258,7 +258,8 @@ async fn an_election_does_not_wake_a_cluster_without_changes() {
 
         let _leading = scene.lead();
         yield_now().await;
-        // If the election had woken the runner, its read would finish during this write to another cluster.
+        // Give the runner time with a write to another cluster. If the election had woken the runner, the linearizable
+        // read with which it begins would finish during this write, and it would report that it leads.
         scene.write(Op::put(&Key::new("other", "", "events", "n", "a").expect("valid"), "{}")).await;
         assert!(scene.log.is_empty(), "has an index: {has_index}");
 

@@ -102,7 +102,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         // At the end of the log the stream just ends. Purged entries are not skipped: apply must never miss an entry,
         // and the engine refuses a read with a gap.
         let ends_early = range.end > held.end && self.refused.load(Ordering::Relaxed);
-        // openraft stops after a failed append. Until it does, it must not take the missing entries for applied.
+        // If entries are missing because an append has failed, end the stream with an error. openraft stops after a
+        // failed append, but until then it must not take the missing entries for applied.
         let refused = ends_early.then(|| Err(io::Error::other("cannot read entries after a failed append")));
         range.end = range.end.min(held.end);
 
@@ -216,7 +217,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let committed = self.engine.committed().map(|bytes| codec::decode_log_id(&bytes)).transpose()?;
-        // The stored commit index is only a hint. Entries after the end of the log cannot be applied from here.
+        // The stored commit index is only a hint. Ignore it if it is beyond the end of the log, because entries that
+        // the log lacks cannot be applied.
         let last = self.engine.bounds().last.map(to_log_id);
         Ok(committed.filter(|committed| Some(*committed) <= last))
     }
@@ -257,7 +259,8 @@ mod tests {
     use super::*;
     use crate::disk::parts::Parts;
 
-    /// Probes of a follower's log are small; replication that continues after one is not.
+    /// A read that does not continue the previous one, as when a leader probes a follower's log, returns few entries. A
+    /// read that continues returns many.
     #[tokio::test]
     async fn only_a_read_that_continues_is_large() {
         let log = Parts::memory().log;

@@ -35,10 +35,11 @@ pub(crate) type Instant = openraft::alias::InstantOf<TypeConfig>;
 /// After a leader has handed over because of its disk, no other leader does for this long, so there is at most one such
 /// election a minute.
 const ONE_HANDOVER_IN: Duration = Duration::from_secs(60);
-/// Requests to take over that are sent within this time belong to the handover that was decided on.
+/// A request to transfer leadership that is sent within this time after `begin_handover` counts as part of that
+/// handover.
 const HANDING_OVER: Duration = Duration::from_secs(2);
-/// Once the candidate's vote is durable, an election needs up to three more syncs, one after the other: the voter's vote,
-/// and the result on both sides.
+/// Once the candidate's vote is durable, an election needs up to three more syncs to disk, one after the other: the
+/// voter stores its vote, and then the candidate and the voter each store who has won.
 const ELECTION_SYNCS: u32 = 3;
 
 /// What this replica knows about its disk and reports to its peers.
@@ -66,7 +67,7 @@ struct Observations {
     followed: Option<Instant>,
     /// When the write of a vote began that is not durable yet.
     voting_since: Option<Instant>,
-    /// When the election of the last vote should be over, if the other disks are as fast as this one.
+    /// When the election in which this replica last voted should be over, if the other disks are as fast as this one.
     voting_until: Option<Instant>,
 }
 

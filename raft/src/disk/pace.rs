@@ -97,7 +97,8 @@ impl Pace {
 
         let was_paused = before.is_none_or(|(at, _)| now - at > SLOT * 3);
         if was_paused {
-            // The process was paused, so the write under way may have finished long ago.
+            // The last sample is missing or overdue, as after a pause of the process. Discard the measurements and
+            // restart the timing, because the write under way may have finished long ago.
             state.busy = Duration::ZERO;
             state.since = state.since.map(|_| now);
             return Slot::default();
@@ -108,7 +109,8 @@ impl Pace {
         let sync = if busy.is_zero() {
             stuck
         } else {
-            // A sync may be counted a moment before its writes are reported durable.
+            // Divide by at least one: the log may have counted a sync in the previous sample, a moment before its
+            // writes were reported durable.
             (busy / u32::try_from(syncs.max(1)).unwrap_or(u32::MAX)).max(stuck)
         };
 

@@ -164,7 +164,7 @@ pub trait SnapshotHome: Send + Sync + 'static {
         None
     }
 
-    /// The members stored last.
+    /// The Raft members that `save_members` stored last.
     fn members(&self) -> Option<Bytes> {
         None
     }

@@ -31,8 +31,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const INTERVALS_UNSEEN: usize = 4;
 /// The copies of a write on the disk before the log is purged: in the write-ahead log, in the log and in the state.
 const COPIES: u64 = 3;
-/// Writes of more bytes than this stop first: they leave [`FOR_SMALL_BYTES`] to small writes, such as the reports of
-/// nodes.
+/// A write of more bytes than this is refused earlier than a small one: it must leave [`FOR_SMALL_BYTES`] free for
+/// small writes, such as the reports of nodes.
 const LARGE_BYTES: u64 = 32 << 10;
 const FOR_SMALL_BYTES: u64 = 16 << 20;
 
@@ -44,7 +44,7 @@ pub enum Room {
     Enough,
     /// Below the reserve: existing objects may be changed and deleted.
     Low,
-    /// Below three quarters of the reserve: existing objects may be deleted.
+    /// Below three quarters of the reserve: only deletions are accepted.
     Out,
 }
 
@@ -194,7 +194,7 @@ impl Space {
         room
     }
 
-    /// The free and the total bytes of this replica's disk, without asking a disk that may hang.
+    /// The free and the total bytes of this replica's disk as last measured. Does not access the disk, which may hang.
     #[cfg(not(simulated))]
     pub(crate) fn last_measured(&self) -> Option<(u64, u64)> {
         self.disks.lock().measured

@@ -108,7 +108,7 @@ impl Elections {
                 }
                 timeout = self.delays.election_timeout(TypeConfig::now());
                 if role == ElectionRole::Alone {
-                    // This replica's own vote is enough, once it is durable.
+                    // The only voter wins as soon as its own vote is durable. Wait for that before trying again.
                     let changed = std::pin::pin!(server.changed());
                     let late = std::pin::pin!(TypeConfig::sleep(timeout));
                     if matches!(TypeConfig::select2(changed, late).await, Select2::First(Err(_))) {
@@ -134,7 +134,8 @@ impl Elections {
                     let late = at.map_or_else(Default::default, |at| now.saturating_duration_since(at));
                     self.delays.note(late, now);
                     if late > self.delays.heartbeat() / 2 {
-                        // This replica was paused: messages that the leader sent meanwhile are still to be read.
+                        // The timer fired late, so this process was paused. Postpone the election, because messages
+                        // that the leader sent meanwhile may still be unread.
                         self.lease.postpone_election();
                     }
                 }

@@ -80,8 +80,8 @@ impl Delays {
     /// Records a delay.
     pub(crate) fn note(&self, late: Duration, now: Instant) {
         if late * COVERS <= self.shortest_lease() || late > SUSPENDED {
-            // A short delay is covered by the shortest lease already. A very long one is a suspension, which no lease
-            // should cover.
+            // Ignore this delay. A short one is covered by the shortest lease already. A very long one is a suspension
+            // of the process, which no lease should cover.
             return;
         }
 
@@ -136,8 +136,8 @@ impl Delays {
         Duration::from_millis(self.timing.election_min_ms) + seen.usual() * 2
     }
 
-    /// A random time from the end of the lease to the next election. It spreads the candidates far enough that the
-    /// first has its votes before the second asks.
+    /// A random time from the end of the lease to the next election. The range is wide enough that the first candidate
+    /// has its votes before the second asks for any.
     pub(crate) fn election_timeout(&self, now: Instant) -> Duration {
         let shortest = self.vote_timeout(now);
         let width = Duration::from_millis(self.timing.election_max_ms - self.timing.election_min_ms);

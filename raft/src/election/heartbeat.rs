@@ -152,12 +152,13 @@ impl Heartbeats {
             return Next::Alone;
         }
 
-        // Before the first answers, the leader counts on the shortest lease from its election.
+        // Until a quorum has answered a heartbeat, the leader assumes the shortest lease, counted from its election.
         let first_answers = || since + Delays::cover_round_trip(shortest, self.peers.majority_round_trip(&metrics));
         let until = promised_until(&metrics, shortest, |id| self.peers.promise(id)).unwrap_or_else(first_answers);
         self.lease.lead(metrics.vote, now, until);
 
-        // The silence is long enough for every follower's lease to expire and for one of them to be elected.
+        // Without a quorum, stay silent for twice the longest lease: long enough for every follower's lease to expire
+        // and for one of the followers to be elected.
         let leases = metrics.membership_config.voter_ids().filter_map(|id| self.peers.promise(id));
         let silence = leases.map(|promise| promise.lease).fold(shortest, Duration::max) * 2;
         if sends_heartbeats(now, until, silence) { Next::Send } else { Next::Silence }
@@ -165,8 +166,9 @@ impl Heartbeats {
 }
 
 /// Whether a leader sends heartbeats, given that a quorum has promised to follow until `until`. After that it falls
-/// silent, so that a one-way network failure cannot keep followers from electing another. Later it sends again at
-/// intervals, because a quorum may be back and have elected no leader.
+/// silent: if its heartbeats arrive but the answers are lost, they would keep the followers from electing another
+/// leader. It then alternates between silence and sending, each for `silence`, because a quorum may be back and have
+/// elected no leader.
 fn sends_heartbeats(now: Instant, until: Instant, silence: Duration) -> bool {
     let over = now.saturating_duration_since(until);
     over.is_zero() || (over.as_micros() / silence.as_micros().max(1)) % 2 == 1

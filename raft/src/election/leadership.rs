@@ -67,8 +67,8 @@ fn evaluate(
         return (leader, None);
     }
 
-    // A quorum committed the first entry of the term moments ago. Until an acknowledgement is on record, the next
-    // metrics decide.
+    // If no promise is on record yet, assume a whole lease, because a quorum committed the first entry of the term
+    // moments ago. The leadership is evaluated again with later metrics.
     let left = promised.unwrap_or(lease);
     if left.is_zero() { (Leadership::Follower, None) } else { (leader, Some(left)) }
 }

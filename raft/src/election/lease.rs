@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use super::{Delays, Instant};
 use crate::base::types::{TypeConfig, Vote};
 
-/// A leadership that ends sooner was short-lived.
+/// A leadership that lasts less than this is short-lived. On a busy host, each such leadership lengthens later leases.
 const LASTS: Duration = Duration::from_secs(10);
 
 pub(crate) struct Lease {
@@ -36,8 +36,8 @@ struct LeaseState {
     received: Instant,
     /// The end of the lease. Until then this replica votes for no other replica.
     until: Instant,
-    /// The leader's process has ended or it has transferred leadership, so the end of this leadership says nothing
-    /// about delays.
+    /// Whether the leader's process has ended or it has transferred leadership. The leadership then does not count as
+    /// short-lived, because delayed messages did not end it.
     is_over: bool,
     /// The time of the last event that postpones an election: this replica gave a vote, began an election, or started.
     postponed: Instant,
@@ -47,7 +47,7 @@ struct LeaseState {
     stands_until: Instant,
     /// Whether the disk is good enough to lead.
     may_campaign: bool,
-    /// The log may lack entries that this replica has acknowledged.
+    /// Whether this replica refuses to vote, because its log may lack entries that it has acknowledged.
     abstains: bool,
 }
 
@@ -70,7 +70,7 @@ impl Lease {
         Self { delays, state: Mutex::new(state), sooner: Notify::new(), is_silent: AtomicBool::new(false) }
     }
 
-    /// The lease on a calm host.
+    /// The configured lease, which applies on a host where timers and heartbeats are not delayed.
     pub(crate) fn shortest(&self) -> Duration {
         self.delays.shortest_lease()
     }
@@ -210,7 +210,7 @@ impl Lease {
 
     pub(crate) fn resume_voting(&self) {
         self.state.lock().abstains = false;
-        // Replicas that have started together would otherwise stand for election at the same moment.
+        // Postpone the election, or replicas that have started together would stand for election at the same moment.
         self.postpone_election();
         self.sooner.notify_one();
     }
@@ -226,7 +226,8 @@ impl Lease {
             return None;
         }
 
-        // A replica with a more complete log starts an election within one lease and one timeout.
+        // If another replica has a more complete log, wait longer so that it goes first: it starts its election within
+        // one lease and one timeout.
         let others_first = if state.lacks_entries { self.delays.shortest_lease() * 2 } else { Duration::ZERO };
         Some(state.until.max(state.postponed) + timeout + others_first)
     }
@@ -283,7 +284,8 @@ mod tests {
     #[test]
     fn only_unexplained_short_leaderships_lengthen_the_lease() {
         let (lease, began) = lease();
-        // On a calm host, a leadership that ends soon is no reason for a longer lease.
+        // Record delays, so that the host counts as busy. Otherwise a short-lived leadership would not lengthen the
+        // lease.
         (0..10).rev().for_each(|second| lease.delays.note(MS * 63, began - MS * 1_000 * second));
 
         let vote = |term| Vote::new_committed(term, 1 + term % 3);

@@ -66,12 +66,14 @@ fn rank_under(raft: &Raft, leader: u64) -> Option<u32> {
     rank(&raft.metrics().borrow_watched(), leader)
 }
 
-/// The time between two candidates covers the two round trips of an election.
+/// The time by which one candidate starts its election after the previous one. It covers the two round trips of an
+/// election.
 fn measure_stagger(raft: &Raft, peers: &Peers) -> Duration {
     STAGGER.max(peers.majority_round_trip(&raft.metrics().borrow_watched()) * 2)
 }
 
-/// Whether this replica has not voted since `leader` was elected. Metrics show a vote only once it is durable.
+/// Whether this replica has not voted since `leader` was elected. Reads openraft's state instead of its metrics, which
+/// show a vote only once it is durable.
 async fn still_follows(raft: &Raft, leader: u64) -> bool {
     let vote = raft.with_raft_state(|state| *state.vote_ref()).await;
     vote.is_ok_and(|vote| vote.committed && vote.leader_id.voted_for == leader)
@@ -81,7 +83,8 @@ async fn still_follows(raft: &Raft, leader: u64) -> bool {
 async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Instant, lease: &Lease, disk: &Disk) {
     let until = reset_at + lease.shortest() / 2;
     let mut turn = None;
-    // The other voters may notice the end a moment later, so the attempts back off exponentially from a short pause.
+    // The other voters may notice only a moment later that the leader's process has ended, and refuse their votes until
+    // then. So retry, after a short pause that doubles each time.
     let mut pause = POLL;
 
     while TypeConfig::now() < until
@@ -98,8 +101,8 @@ async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
             let due = *turn.get_or_insert_with(|| {
                 tracing::info!(leader, "the leader's process has ended");
                 peers.open_data_connections();
-                // Of two remaining voters, only one grants the other's pre-vote, so they cannot split the vote and
-                // neither has to wait.
+                // With three voters, start at once. If both remaining voters do so, only one grants the other's
+                // pre-vote, so they cannot split the vote. With more voters, wait according to rank.
                 if voters == 3 { now } else { now + measure_stagger(raft, peers) * rank }
             });
 

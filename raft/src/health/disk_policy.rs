@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use crate::disk::space::Room;
 
-/// Number of consecutive slots that must be slow, or fast, before anything follows.
+/// Number of consecutive slots that must be slow for a disk to count as slow, or fast for it to count as recovered.
 const SLOTS: usize = 5;
 /// Number of slots without a sync after which earlier measurements are discarded.
 const QUIET_MAX: u32 = 20;
-/// How much faster another disk must be.
+/// How many times faster another voter's disk must be for this replica's disk to count as slow.
 const TIMES_FASTER: u32 = 3;
-/// How many entries the next leader may lack: a replica stores as many in far less time than an election takes.
+/// How many entries the next leader may lack. A replica stores this many in far less time than an election takes.
 const LAG_ENTRIES_MAX: u64 = 1_024;
 
 /// How long syncs took in each of the last slots that had any.
@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(successor(&slow, &[lagging(2, 1_025), Voter { answers: false, ..voter(3, 1) }]), None);
     }
 
-    /// Measurements from before a long silence are discarded; short silences have no effect.
+    /// Measurements are discarded after a long time without any sync, but not after a short one.
     #[test]
     fn a_long_silence_discards_measurements() {
         let mut own = recent(&[50; 4]);

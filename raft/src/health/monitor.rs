@@ -24,7 +24,8 @@ const SLOW_STEPS: u32 = 2;
 /// A voter is logged as silent after this many checks in a row.
 const SILENT_CHECKS: u32 = 3;
 
-/// The confirmed indexes that are not applied yet, oldest first, each with the time for which a read has waited for it.
+/// The read indexes that the leader has confirmed and this replica has not applied yet, oldest first. Each comes with
+/// the time for which a linearizable read would have waited for it so far.
 #[derive(Default)]
 struct Backlog(VecDeque<(u64, Duration)>);
 

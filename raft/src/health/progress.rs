@@ -39,7 +39,8 @@ enum Pending {
     /// All entries are committed.
     #[default]
     Nothing,
-    /// A majority waits for its disks, or for a snapshot. Another leader would wait as well, and send its snapshot anew.
+    /// A majority has received the entry and waits for its disks, or needs a snapshot first. Stepping down would not
+    /// help: another leader would wait as well, and send its snapshot anew.
     Received,
     /// The entry is on its way to a majority.
     Moving,
@@ -84,7 +85,8 @@ impl Standstill {
         self.stuck = count_while(self.stuck, waits && is_stuck && now.is_replaceable);
         self.unapplied = count_while(self.unapplied, now.is_overtaken && now.applied == self.last.applied);
 
-        // Reads also wait behind a large entry, which a new leader would have to send again.
+        // Do not count slow reads while an entry is still moving to the followers: reads also wait behind a large
+        // entry, and a new leader would have to send that entry again.
         let counts = now.has_slow_reads && now.is_replaceable && !(waits && now.pending == Pending::Moving);
         self.slow_reads = if counts { self.slow_reads + SLOW_READS_WEIGHT } else { self.slow_reads.saturating_sub(1) };
         self.last = now;
@@ -188,8 +190,8 @@ impl ProgressWatch {
         let count =
             |holds: &dyn Fn(u64, &PeerReport) -> bool| others.iter().filter(|(id, report)| holds(*id, report)).count();
 
-        // A busy follower waits for its disk or for a snapshot. One of release 0.4.0 does not report that, and counts
-        // as busy.
+        // A follower is busy if it waits for its disk or for a snapshot. A follower that runs release 0.4.0 does not
+        // report this, and always counts as busy.
         let is_busy = |report: &PeerReport| {
             report.health.is_syncing || report.health.last_log_id.is_none_or(|last| Some(last) < metrics.purged)
         };

@@ -46,7 +46,8 @@ pub(crate) async fn watch_threads(raft: Handle, api: Handle, health: Arc<Health>
     loop {
         TypeConfig::sleep(STEP).await;
 
-        // A replica whose API threads hang answers no readiness probe, so only its peers need to be informed.
+        // Only set the flag that peers are told about. This replica need not report itself as not ready: while its API
+        // threads hang, it answers no readiness probe anyway.
         health.api_hangs.store(api.count_missed_steps() >= STEPS, Ordering::Relaxed);
 
         let missed = raft.count_missed_steps();

@@ -23,9 +23,9 @@ use crate::transport::Peers;
 
 /// How often the leader checks whether the members support more than the level in force.
 const TICK: Duration = Duration::from_secs(1);
-/// Time limit for the command to be applied; the next round retries.
+/// Time limit for the command that raises the level to be applied. After a timeout, the next check tries again.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
-/// A release that supports every level this one can raise to.
+/// This release, which is stored with a raised level to name a release that supports that level.
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// A switch that keeps this replica from raising the feature level while it is set.

@@ -92,7 +92,7 @@ impl Housekeeping {
             window.shorten(now_ms, self.applied.metering().clusters_short_of_room(), &mut floors);
 
             if let Err(error) = self.round(leader, floors, &mut expired, &mut swept).await {
-                // Apply hits the same error and stops the replica; here it is only logged.
+                // Only log the error: applying entries hits the same error, and stops the replica.
                 tracing::error!(%error, "cannot read the state for housekeeping");
             }
             self.forget_clusters(&marks.take_due(&self.applied.horizon(), now_ms)).await;
@@ -135,7 +135,8 @@ impl Housekeeping {
                 if !self.compact(cluster.clone(), floor).await {
                     return Ok(());
                 }
-                // If the cluster was dropped after it wrote this history, compacting does not raise its floor.
+                // Stop if the floor has not risen, which happens if the cluster was dropped after it wrote this
+                // history.
                 if self.applied.horizon().floor(&cluster) <= before {
                     break;
                 }
@@ -321,7 +322,7 @@ mod tests {
         }
     }
 
-    /// A command takes many small objects, or a few large ones.
+    /// One `Sweep` or `Expire` command covers many small objects, or a few large ones.
     #[test]
     fn commands_are_limited_by_bytes() {
         for (objects, bytes, sweep, expire) in

@@ -37,8 +37,8 @@ const LEFT_BEHIND: &str = "it does not keep up with the log";
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 /// How long to wait for the next leader's first answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// How long a change waits for the voters that it relies on to receive what is committed. They keep catching up after a
-/// refusal.
+/// How long a change waits for the voters that it relies on to receive what is committed. After this time the change is
+/// refused, but the voters keep catching up, so a retry may succeed.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 
 /// A learner does not become a voter while a sync of its log takes this long, and several times as long as the leader's.
@@ -127,7 +127,8 @@ impl Membership {
         let asked = TypeConfig::now();
         self.wait_until_caught_up(id, timeout).await?;
 
-        // The voters' reports about a learner that has just started are from the time when it was down.
+        // Retry for a while if a link seems broken: the voters' reports about a learner that has just started are from
+        // the time when it was down.
         let links_due = (asked + timeout).min(TypeConfig::now() + LINKS_WITHIN);
         while let Err(refusal) = self.refuse_if_unfit(id).await {
             if self.describe_broken_link(id).is_none() || TypeConfig::now() >= links_due {
@@ -213,7 +214,8 @@ impl Membership {
         }
 
         if id == self.id {
-            // The next leader completes the change: a leader that removes itself would leave the others to an election.
+            // Transfer leadership, and let the next leader make the change. If this leader removed itself, the others
+            // would be without a leader until they had held an election.
             self.hand_over(&metrics, None, FullDisk::Accepted).await?;
             return Ok(Changed::Moved);
         }
@@ -251,8 +253,8 @@ impl Membership {
         let _turn = self.turn.lock().await;
         if let Some(to) = to {
             self.require_member(to)?;
-            // A replica that has just started gets time for its first answer, and an old answer of one that has just
-            // stopped must not count.
+            // Wait for an answer that arrives after this request. That gives a replica that has just started time for
+            // its first answer, and ignores an old answer of a replica that has just stopped.
             let asked = TypeConfig::now();
             let has_answered = |metrics: &Metrics| {
                 let answers = has_answered_since(metrics, to, asked) && alive(metrics, &self.peers, to);
@@ -264,7 +266,8 @@ impl Membership {
 
         let mut handed = self.hand_over(&self.metrics(), to, full).await;
         if to.is_none() && matches!(handed, Err(AdminError::FullDisk { .. })) {
-            // A leader that was just elected has not received an answer from every voter yet.
+            // Wait for a voter with room on its disk, and try again: a leader that was just elected has not received an
+            // answer from every voter yet.
             let own = self.disk.space.room();
             let has_better = |metrics: &Metrics| {
                 let mut others = current_voters(metrics).into_iter().filter(|id| *id != self.id);
@@ -350,7 +353,8 @@ impl Membership {
         if metrics.state != openraft::ServerState::Leader || *self.transferred_term.borrow() >= metrics.current_term {
             return;
         }
-        // A voter that lags could not win the election, and this replica would have given up for nothing.
+        // Keep leading if that voter lags: it could not win the election, and this replica would have given up its
+        // leadership for nothing.
         if is_left_behind(&metrics, &self.peers, to) {
             return;
         }
@@ -374,7 +378,8 @@ impl Membership {
         leads
     }
 
-    /// Takes back [`Membership::step_down`]. As after any silence, the leadership counts once a quorum answers.
+    /// Takes back [`Membership::step_down`]: this replica sends heartbeats again, and counts as the leader once a
+    /// quorum answers them.
     pub(crate) fn resume_leading(&self, term: u64) {
         tracing::warn!("no other replica was elected: this one leads again");
         self.transferred_term.send_replace(term - 1);
@@ -418,8 +423,8 @@ impl Membership {
         }
     }
 
-    /// While this replica leads, completes a change whose leader was lost between its two steps. Until then every
-    /// decision needs both majorities.
+    /// While this replica leads, completes a joint-consensus change whose leader was lost between its two steps. Until
+    /// the change is complete, every decision needs a majority of both the old and the new voters.
     pub(crate) async fn finish_abandoned(&self, mut leadership: watch::Receiver<Leadership>) {
         loop {
             if leadership.wait_for(|now| now.held().is_some()).await.is_err() {

@@ -112,7 +112,8 @@ impl LogGuard {
                 self.check_entry(report.term, log_id(report.term, report.applied_index));
             }
 
-            // Only the leader of a later term can remove acknowledged entries.
+            // If the log ends before what this replica has acknowledged to the peer, it was reverted, unless this
+            // replica knows a later term: only the leader of a later term can remove acknowledged entries.
             let own = self.last_log_id().map_or((0, 0), |last| (last.leader_id.term, last.index));
             let acknowledged = report.health.acknowledged;
             if own < acknowledged && self.read_position().await.is_some_and(|own| own < acknowledged) {
@@ -130,7 +131,7 @@ impl LogGuard {
 
     /// Records that this replica lacks the entry `index`, which it has acknowledged to `peer`.
     pub(crate) fn note_reverted(&self, peer: u64, index: u64) {
-        // After a conflict the data must stay as it is.
+        // Do not mark the log for repair after a conflict, because the data must then stay as it is.
         if self.peers.conflict.get().is_some() {
             return;
         }

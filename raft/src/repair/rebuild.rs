@@ -324,7 +324,8 @@ mod tests {
         truncate_conflict(&log, at(7, 3)).await.expect("truncated");
         assert_eq!(log.bounds().last.expect("held").index, 6);
 
-        // Just after the purged entries: the next entry must not be from an older leader.
+        // The state ends at the last purged entry, so the entry after it is checked: it must not be from an older term
+        // than the state.
         log.purge(at(4, 1), Box::new(|_| ()));
         truncate_conflict(&log, at(4, 2)).await.expect("fits");
         assert_eq!(log.bounds().last.expect("held").index, 6);

@@ -101,7 +101,8 @@ pub fn examine(home: &Home) -> Result<Findings, RecoveryError> {
         bytes => codec::decode_membership_at(bytes).map_err(damaged)?.1,
     };
 
-    // A log that has lost entries is of no use here: only what was applied is certain.
+    // If the log has lost entries, report the position of the state as its end, because only what was applied is
+    // certain.
     let held = last_of_intact_log(home);
     let (last_term, last_index) = held.map_or((position.term, position.index), |last| (last.term, last.index));
 

@@ -69,7 +69,8 @@ impl Scan {
         loop {
             TypeConfig::sleep(self.pace.pause).await;
             if let Err(error) = self.scan().await {
-                // The storage records the damage it met, and the replica stops because of that.
+                // Only log the error: the storage records any damage that it met, and the replica stops because of that
+                // record.
                 tracing::error!(%error, "the scan failed");
             }
             if self.snapshots.damage().is_some() || self.log.damage().is_some() {
@@ -97,7 +98,7 @@ impl Scan {
             self.read.fetch_add(self.pace.page_bytes as u64, Ordering::Relaxed);
             match step {
                 AuditStep::More => TypeConfig::sleep(self.pace.page_pause).await,
-                // A snapshot has replaced the state, and was verified while it was received.
+                // End this scan early: a snapshot has replaced the state, and was verified while it was received.
                 AuditStep::Replaced => return Ok(()),
                 AuditStep::Done(report) => {
                     let scanned = Scanned {

@@ -183,7 +183,8 @@ pub(crate) async fn offer(
 ) {
     let (inner, mut outgoing) = mpsc::channel(CHUNKS_AHEAD);
     let answers = parts.clone();
-    // `send_files` produces parts as for a request; here they are wrapped as replies.
+    // `send_files` produces bare parts, as a gRPC request stream needs them. Here they go into a response stream, so
+    // this task wraps each in `Ok`.
     let wrapping = TypeConfig::spawn(async move {
         while let Some(part) = outgoing.recv().await {
             if answers.send(Ok(part)).await.is_err() {

@@ -177,7 +177,7 @@ async fn forwarded_writes_leave_nothing_in_memory() {
     drop(lost);
     writing.await.expect("no panic");
 
-    // Abandoned requests are followed for a while until they are resolved.
+    // Wait for the queues to empty: a request whose caller has given up stays open until its outcome is known.
     let empty = async {
         while replicas.iter().any(|replica| !kept(replica).is_empty()) {
             TypeConfig::sleep(Duration::from_millis(50)).await;

@@ -92,7 +92,7 @@ pub use options::Options;
 
 /// Added to a transaction's expiry: the clocks of proposer and leader may differ by a message's delay.
 const EXPIRY_MARGIN_MS: u64 = 500;
-/// Deadline of a controller's fenced write. Even after it, the outcome is determined from the log.
+/// Deadline of a controller's fenced write. After the deadline, the write's outcome is still looked for in the log.
 const LOCAL_DEADLINE: Duration = Duration::from_secs(10);
 /// A leader that has sent a message within this time counts as working.
 const LED_WITHIN: Duration = Duration::from_millis(500);
@@ -318,7 +318,8 @@ impl Replica {
     /// See [`ReadError`].
     pub async fn read(&self, consistency: Consistency, deadline: Duration) -> Result<View, ReadError> {
         let inner = &self.inner;
-        // Watches of a stopped replica fail at once, so a caller that reads and watches in a loop would never yield.
+        // Fail if the replica has stopped. Its watches fail at once, so if reads succeeded, a caller that reads and
+        // watches in a loop would never yield.
         if inner.stopper.reason().is_some() {
             return Err(ReadError::Stopped);
         }
@@ -475,8 +476,8 @@ impl Replica {
             error.is_some() && (inner.snapshots.damage().is_some() || inner.log.damage().is_some());
         let removed = inner.removal.is_confirmed();
 
-        // These values are copied out first: a borrow inside the struct would last to its end, and a second borrow
-        // would wait behind a writer.
+        // Copy these values out of their watch channels first. A borrow inside the `Status` expression would hold its
+        // read lock until the end of that expression, and a second borrow would then block behind a waiting writer.
         let leadership = *inner.leadership.borrow();
         let ready = *inner.reads.ready().borrow();
         let contact = self.contact();

@@ -209,7 +209,8 @@ async fn an_installed_snapshot_sets_the_members() {
 async fn a_snapshot_of_another_history_is_not_installed() {
     let here = Alone::start(1).await;
     let other = Alone::start(2).await.restarted().await;
-    // Once it has accepted a write, a replica adds no entries of its own.
+    // Write once on each replica first. After that it appends no entries by itself, so the two logs can be brought to
+    // the same length.
     for alone in [&here, &other] {
         alone.write_up_to(alone.last() + 1).await;
     }
@@ -292,7 +293,8 @@ async fn reads_do_not_block_a_leadership_transfer() {
     let lost = replicas.pop().expect("two followers");
     lost.shutdown().await;
 
-    // An operator's request is refused when the replica is known to be down; this one gets there before that is known.
+    // Ask openraft directly. An operator's request would be refused once the target is known to be down; this call
+    // stands for a request that arrives before that is known.
     old.raft().trigger().transfer_leader(lost.id().0).await.expect("runs");
     let reading = {
         let old = old.clone();

@@ -35,8 +35,8 @@ async fn kept_records_equal_stored_ones() {
     replica.shutdown().await;
 }
 
-/// A prefix is unchanged if nothing under it was written, whatever else was. Nothing is known about the time before
-/// the start.
+/// A prefix counts as unchanged since a revision if nothing under it was written, whatever else was. For a revision
+/// from before `Recent` was created, no prefix counts as unchanged.
 #[tokio::test]
 async fn writes_are_known_by_resource() {
     let replica = Replica::memory(ReplicaId(1)).await;
@@ -64,7 +64,8 @@ async fn writes_are_known_by_resource() {
     assert!(!recent.is_unchanged(b"c\0", Revision::new(6)));
 }
 
-/// The keys of a quiet resource are found without reading the history of the others, however old the writes are.
+/// The written keys of a rarely written resource are found without reading the history of other resources, however old
+/// the writes are.
 #[tokio::test]
 async fn written_keys_skip_other_resources() {
     let replica = Replica::memory(ReplicaId(1)).await;

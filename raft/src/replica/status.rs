@@ -290,7 +290,7 @@ pub(crate) fn members(
         })
         .collect();
 
-    // During a joint change each configuration needs its own majority: the weaker one counts.
+    // During a joint change each configuration needs its own majority, so take the one that tolerates fewer failures.
     let spare = metrics.membership_config.get_joint_config().iter().map(|config| {
         let quorum = config.len() / 2 + 1;
         config.iter().filter(|id| !unfit.contains(id)).count().saturating_sub(quorum)

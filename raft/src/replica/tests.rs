@@ -72,7 +72,7 @@ async fn an_expired_request_is_never_applied() {
 async fn a_lost_log_counts_as_repaired_when_a_further_entry_is_acknowledged() {
     let replicas = leaks::trio().await;
     let peer = replicas[0].inner.peers.all().pop().expect("a peer");
-    // No report of the peer reaches this term.
+    // Use a term that no real report of the peer reaches, so that such reports do not affect the test.
     let term = u64::MAX;
     peer.note_acknowledged(term, 20);
     peer.note_lost_log();
@@ -248,7 +248,7 @@ async fn an_outgoing_snapshot_keeps_the_log_after_it() {
             replica.propose(txn, Duration::from_secs(10)).await.expect("applied");
         }
     };
-    // Purging starts with the check and finishes a moment later.
+    // `enforce` only starts the purge, so wait until it has finished.
     let purged = async || {
         let retention = retention.clone();
         let upto =

@@ -451,7 +451,8 @@ impl Proposer {
                     }
                     drop(queue);
 
-                    // An entry that has not been applied may still be, so a failure is not reported.
+                    // Notify the waiters only of success. An entry that has not been applied may still be applied
+                    // later, so its waiters just see their channel close, which means that the outcome is unknown.
                     if applied {
                         for done in done {
                             // The waiter may have given up.

@@ -21,7 +21,8 @@ use crate::request::destination::{Destination, unless_changed};
 use crate::state::applied::Applied;
 use crate::transport::Peers;
 
-/// Time limit of one round. A retry would end no sooner, and a lost connection or a new leader ends the wait.
+/// Time limit of one round. It is long because giving up earlier would gain nothing: a retry would end no sooner, and a
+/// lost connection or a new leader ends the wait anyway.
 pub(crate) const ROUND_TIMEOUT: Duration = LEASE_MAX.saturating_mul(2);
 /// Pause after a failed round, unless a leader is elected sooner.
 const RETRY_AFTER: Duration = Duration::from_millis(15);

@@ -63,8 +63,9 @@ impl RequestForwarder {
             let to = *self.destination.borrow_and_update();
             if to.generation != generation {
                 generation = to.generation;
-                // The requests of these calls are due again. Outcomes from the old leader may still arrive through
-                // local apply.
+                // The leadership has changed, so drop the calls to the old leader; their requests will be resent. If
+                // the old leader has committed a request, its outcome still arrives when this replica applies the
+                // entry.
                 under_way.clear();
                 reminder.clear();
                 self.health.forwarding_fails.store(false, Ordering::Relaxed);
@@ -185,7 +186,8 @@ fn send_here(
     advance_time: bool,
     batch: Option<Outgoing>,
 ) {
-    // Refusals need no handling here: what is not accepted is resent, or its caller has already received an error.
+    // Ignore it if the proposer refuses a call: what it has not accepted is resent, or the caller has already received
+    // an error.
     if let Some(session) = register {
         let _ = proposer.command(command::Kind::RegisterSession(RegisterSession { session, replica: id }));
     }

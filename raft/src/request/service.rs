@@ -74,7 +74,8 @@ impl Services {
         let Some(handler) = handler else { return Served::Unknown };
         let result = handler(body).await;
 
-        // A change to the control plane is valid even if it ended this leadership, as a leadership transfer does.
+        // Discard the answer if the leadership has ended meanwhile. `ADMIN_SERVICE` is exempt: a change to the control
+        // plane is valid even if it ended this leadership, as a leadership transfer does.
         if self.leadership.borrow().held() != held && service != ADMIN_SERVICE {
             return Served::NotLeader;
         }

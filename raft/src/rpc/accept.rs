@@ -188,7 +188,7 @@ mod tests {
         let failing = threads.spawn(async { Err("no descriptor is left") });
         assert_eq!(outcome(ours.block_on(failing)), Err("no descriptor is left".into()));
 
-        // This unwinds without the message, which would fail the test.
+        // `resume_unwind` panics without printing a panic message, which would fail the test.
         let panicking = threads.spawn(async { std::panic::resume_unwind(Box::new("a bug")) as Result<(), String> });
         assert!(outcome(ours.block_on(panicking)).is_err());
 

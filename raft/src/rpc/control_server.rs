@@ -183,7 +183,8 @@ async fn handle_heartbeat(service: &Service, peer: u64, request: AppendRequest) 
         lease_ms = millis(service.lease.renew(vote, arrived, service.peers.link(peer).round_trip()));
     }
 
-    // The answer to a heartbeat does not say what is stored.
+    // Leave the matched log id out of the answer: it may be sent before the log is durable, so it must not say what is
+    // stored.
     Ok(AppendReply { lease_ms, ..convert::append_reply_out(&result.map(|_| None)) })
 }
 
@@ -208,8 +209,8 @@ async fn handle_vote(service: &Service, request: crate::base::peer::VoteRequest)
         return Ok(VoteReply { granted: false, ..would_vote(service, &request).await? });
     }
 
-    // This replica's lease has ended. openraft's own may last longer and would prevent the vote, unless the leader that
-    // it follows has handed over.
+    // This replica's lease has ended, but openraft keeps a lease of its own that may last longer and would prevent the
+    // vote. So mark the request as a transfer from the current leader, for which openraft ignores its lease.
     let request = VoteRequest { leadership_transfer_from: Some(followed), ..request };
     let reply = service.raft.vote(request).await.map_err(|error| error.to_string())?;
     if reply.vote_granted {

@@ -213,15 +213,16 @@ impl RaftNetworkV2<TypeConfig> for Client {
 
         Box::pin(async move {
             let mut input = input;
-            // After failures openraft pauses before it yields a request, and only there: opening the stream first would
-            // retry a dead peer without pause.
+            // Wait for the first request before opening the stream. openraft's backoff after a failure only delays that
+            // request, so opening the stream first would retry a dead peer without pause.
             let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
 
             let connection = self.connection()?;
             let mut client = connection.data();
 
-            // openraft reads the log before it checks whether it still leads. By then a new leader may have truncated
-            // the log or replaced it with a snapshot.
+            // End the stream of requests once this replica has stored a later vote. openraft reads the log before it
+            // checks whether it still leads, and by then a new leader may have truncated the log or replaced it with a
+            // snapshot.
             let vote = first.vote;
             let disk = Arc::clone(&self.disk);
             let input = poll_fn(move |cx| {
@@ -237,8 +238,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
             let requests = credit.requests(first, input).then(move |request| {
                 leads.store(request.vote.leader_id.term, Ordering::Relaxed);
                 async move {
-                    // The request only carries a new commit index: let the writes that wait for it on this replica
-                    // finish first.
+                    // A request without entries only carries a new commit index. Yield before sending it, so that the
+                    // newly committed writes of this replica's own clients finish first.
                     if request.entries.is_empty() {
                         host::yield_now().await;
                     }
@@ -246,7 +247,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 }
             });
 
-            // The stream has no deadline: it fails with its connection when nothing moves there.
+            // The stream needs no deadline: it fails with its connection, which is closed when no data arrives on it.
             let replies = client.append(requests).await.map_err(|status| self.status(&status))?.into_inner();
             let this = &*self;
 
@@ -257,7 +258,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 let term = term.load(Ordering::Relaxed);
                 match &result {
                     Ok(Some(matched)) => connection.note_acknowledged(term, matched.index),
-                    // openraft considers this impossible. In any case the peer must not be counted on.
+                    // The peer lacks an entry that it has acknowledged, which openraft considers impossible. Report an
+                    // error instead of the conflict, so that the leader does not count on this peer.
                     Err(AppendError::Conflict { log_id: at, .. }) if connection.has_acknowledged(term, at.index) => {
                         return Err(lost_log(&connection));
                     }
@@ -272,7 +274,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
 
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
         let question = Body::Vote(self.vote_request(&rpc));
-        // The voter has to sync first. Waiting for it does not delay the next election.
+        // Wait for openraft's full time limit (`hard_ttl`), because the voter has to sync its vote to disk before it
+        // answers. The long wait does not delay the next election, which starts even while this call is open.
         match self.control(question, RPCTypes::Vote, option.hard_ttl()).await? {
             Body::VoteReply(reply) => Ok(self.read_vote_reply(&rpc, reply)),
             _ => Err(unexpected()),
@@ -281,7 +284,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
 
     async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
         let question = Body::PreVote(self.vote_request(&rpc));
-        // A late answer also counts for the next attempt.
+        // Wait for openraft's full time limit (`hard_ttl`), because a late answer is still useful: if this replica has
+        // begun another pre-vote by then, openraft counts the answer for that one.
         match self.control(question, RPCTypes::Vote, option.hard_ttl()).await? {
             Body::VoteReply(reply) => Ok(self.read_vote_reply(&rpc, reply)),
             _ => Err(unexpected()),

@@ -50,7 +50,8 @@ impl Pinger {
         let mut rounds_behind = 0;
         loop {
             let peers = self.peers.all();
-            // Only another attempt shows that the data connection can be opened again.
+            // Retry the data connections that could not be opened: only a successful attempt shows that such a link
+            // works again.
             for peer in peers.iter().filter(|peer| peer.lacks_data_connection()) {
                 peer.open_data();
             }
@@ -63,7 +64,7 @@ impl Pinger {
             for (peer, reply) in peers.iter().zip(&replies) {
                 match reply {
                     Some(reply) => self.record_hashes(&hashes, peer.id, reply),
-                    // The peer may come back with another state.
+                    // Forget the hashes of a peer that does not answer, because it may come back with another state.
                     None => hashes.forget(peer.id),
                 }
             }
@@ -108,7 +109,8 @@ impl Pinger {
 
     fn record_hashes(&self, hashes: &HashConsensus, peer: u64, reply: &PingReply) {
         let own = self.applied.mark();
-        // Only entries of one leader prove that both have applied the same log. Otherwise a difference is no damage.
+        // Compare hashes only with a peer whose last applied entry is of the same term as this replica's. Only then
+        // have both provably applied the same log, so that a difference means damage.
         if reply.term != own.term || reply.conflict.is_some() || self.peers.conflict.get().is_some() {
             return hashes.forget(peer);
         }

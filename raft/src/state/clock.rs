@@ -23,8 +23,9 @@ const SLEW_SHARE: u32 = 20;
 /// hour would otherwise jump three minutes at once, and expire everything with a shorter lifetime.
 const SLEW_OVER_MAX: Duration = Duration::from_secs(1);
 
-/// The leader's time is already old on arrival, by the network delay. A follower whose clock is ahead of it by no more
-/// than this slows down only slightly, so that it stays close to the time in the least delayed of the recent messages.
+/// The time in a heartbeat is already old on arrival, by the network delay. So a follower whose clock is ahead of that
+/// time by no more than this slows down only slightly, and stays close to the time in the least delayed of the recent
+/// heartbeats.
 const NETWORK_DELAY: Duration = Duration::from_millis(50);
 /// Such a follower falls back by the time since the last heartbeat divided by this number.
 const SMALL_CORRECTION: u32 = 100;

@@ -410,7 +410,7 @@ impl EventStream {
     }
 
     /// Refuses a start before the oldest revision that compaction has left, even when the ring could still serve it:
-    /// clients rely on that limit.
+    /// clients rely on a watch from a compacted revision failing.
     fn check_start(&mut self) -> Result<(), WatchError> {
         if self.start_checked {
             return Ok(());
@@ -492,7 +492,8 @@ impl EventStream {
 impl Drop for EventStream {
     fn drop(&mut self) {
         let mut ring = self.hub.ring.lock();
-        // The reference count would not do: `publish` holds references for a moment while it wakes watchers.
+        // Remove the slot with its last watcher. The count of the `Arc` cannot tell which is the last, because
+        // `publish` holds references for a moment while it wakes watchers.
         if self.slot.watchers.fetch_sub(1, Ordering::Relaxed) == 1 {
             ring.slots.remove(&self.filter.slot_key());
         }

@@ -104,7 +104,7 @@ impl Link {
         let mut inbound = self.inbound.lock();
         let pairs = inbound.steps.iter().zip(inbound.steps.iter().skip(1));
         let mut gaps: Vec<Duration> = pairs.map(|(later, earlier)| *later - *earlier).collect();
-        // A single long gap is a pause of a process or of the network.
+        // Leave out the longest gap, because a single long gap comes from a pause of a process or of the network.
         gaps.sort_unstable();
         gaps.pop();
 

@@ -211,8 +211,9 @@ impl Peers {
         self.get(id).is_ok_and(|connection| connection.is_refused()) && !self.served.lock().contains(&id)
     }
 
-    /// Opens the data connections to all connected peers. Followers have none to each other, and the handshakes can take
-    /// place while votes are written. Must be called on the replica's own runtime.
+    /// Opens the data connections to all connected peers ahead of an election. Followers have none to each other, and
+    /// this way the handshakes take place while the votes are written to disk. Must be called on the replica's own
+    /// runtime.
     pub(crate) fn open_data_connections(&self) {
         self.all().iter().for_each(|connection| connection.open_data());
     }
@@ -261,7 +262,8 @@ impl Peers {
         Some(self.connections.read().get(&id)?.last_received()?.elapsed())
     }
 
-    /// Sends requests to the leader. The call has no timeout: it fails with its connection when nothing moves there.
+    /// Sends requests to the leader. The call has no timeout: it fails with its connection, which is closed when no
+    /// data arrives at either end.
     pub(crate) async fn forward(&self, to: u64, request: ForwardRequest) -> Result<ForwardReply, PeerError> {
         let mut client = self.get_leader(to)?.data();
         let reply = client.forward(request).await;

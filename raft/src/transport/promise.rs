@@ -12,8 +12,8 @@ pub(crate) struct Promise {
     pub(crate) term: u64,
     /// When the leader sent the heartbeat that this answers.
     pub(crate) sent: Instant,
-    /// How long the promise holds, counted from `sent`. The follower counts from the later arrival, so this is on the
-    /// safe side.
+    /// How long the promise holds, counted from `sent`. The follower counts from the arrival of the heartbeat, which is
+    /// later, so the leader never counts on the promise for longer than the follower keeps it.
     pub(crate) lease: Duration,
 }
 

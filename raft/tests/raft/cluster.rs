@@ -257,7 +257,8 @@ async fn a_paged_list_continues_on_any_replica_under_any_leader() {
     cluster.stop().await;
 }
 
-/// openraft ignores a request for a snapshot while it builds one, which may be older than the request.
+/// A request for a snapshot succeeds even while an older snapshot is being built, although openraft ignores requests
+/// during a build.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_is_taken_while_an_older_one_is_built() {
     let cluster = Cluster::start(1).await;
@@ -285,7 +286,7 @@ async fn replicas_join_and_leave() {
     last_revision(cluster.get(leader).propose(create("a"), DEADLINE).await.expect("applied"));
 
     let (joined, address) = cluster.add().await;
-    // The new replica has no state yet, which must not stop it.
+    // A request for a snapshot is refused, because the new replica has no state yet. It must not stop the replica.
     let refused = cluster.get(joined).admin().snapshot().await.expect_err("there is no state");
     assert!(refused.to_string().contains("nothing has been applied here yet"), "{refused}");
 
@@ -401,9 +402,9 @@ async fn without_a_quorum_nothing_is_acknowledged() {
     cluster.stop().await;
 }
 
-/// A replica that returns with its old id but without its log receives nothing, and the leader continues: acknowledged
-/// entries are not taken for lost, and the replica no longer counts. With a new id it can join again. So openraft never
-/// has to detect stale answers of such a replica, which it could not do before alpha.28.
+/// A replica that returns with its old id but without its log receives nothing and no longer counts towards a quorum,
+/// and the leader continues without taking acknowledged entries for lost. With a new id the replica can join again. So
+/// openraft never has to detect stale answers of such a replica, which it could not do before alpha.28.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_lost_its_log_does_not_count() {
     let mut cluster = Cluster::start(3).await;

@@ -197,7 +197,8 @@ async fn a_lost_state_is_replaced_after_the_log_was_purged() {
 async fn a_single_replica_without_state_does_not_start() {
     let mut cluster = Cluster::start(1).await;
     fill(&cluster, 1, 0..5).await;
-    // The members are stored in the background. They name no peer that could be asked.
+    // Wait until the list of members is stored, which happens in the background. It names no peer that could be asked
+    // for a state.
     cluster.until(1, |_| cluster.home(1).snapshots.members().is_ok_and(|members| members.is_some())).await;
 
     cluster.shut_down(1).await;
@@ -333,7 +334,8 @@ async fn a_log_whose_end_is_lost_waits_for_a_leader() {
     assert_eq!(elected.ok(), None, "elected without an acknowledged entry");
     assert!(!starting.is_finished(), "it returned although it is unknown what it had acknowledged");
 
-    // With the complete replica there is a quorum without the one that lost its log.
+    // The former leader has the complete log, and forms a quorum with the lagging replica, without the one that lost
+    // its log.
     cluster.restart(leader).await;
     cluster.finish_restart(hit, starting).await;
     assert_eq!(cluster.get(hit).status().repaired, [Repaired::Log]);
@@ -374,7 +376,7 @@ async fn damage_in_a_different_place_on_each_replica_is_repaired() {
 
     cluster.restart(ids[0]).await;
     cluster.restart(ids[1]).await;
-    // Both find the damage when they read it, and return.
+    // Both replicas find the damage when they read it, and stop. They are restarted below.
     for id in &ids[..2] {
         let why = cluster.stopped(*id).await;
         assert!(why.contains("damaged"), "{why}");

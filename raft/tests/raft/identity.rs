@@ -46,7 +46,7 @@ async fn replicas_at_swapped_addresses_are_not_confused() {
     assert_eq!(status.failures_tolerated, 0, "{status:#?}");
     assert_eq!(cluster.get(missed).status().revision, kept, "it received something");
     {
-        // An open view keeps the store open, and the directory in use.
+        // Drop the view at the end of this block: it keeps the store open, which would prevent the restart below.
         let view = cluster.get(leads).read(Consistency::Linearizable, DEADLINE).await.expect("readable");
         assert!(view.get(&key("during-19")).expect("readable").is_some());
     }

@@ -60,8 +60,8 @@ impl Proxy {
             }
 
             self.broken.fetch_add(1, Ordering::Relaxed);
-            // A reset would also drop what a slow receiver has not read yet. After a shutdown, the receiver ends the
-            // connection once it has read all.
+            // Break the connection with a shutdown, not a reset, which would also drop what a slow receiver has not
+            // read yet. After a shutdown, the receiver ends the connection once it has read everything.
             if to_write.shutdown().await.is_ok() {
                 std::future::pending::<()>().await;
             }
@@ -100,7 +100,8 @@ async fn an_interrupted_snapshot_is_resumed() {
     let bytes = proxy.bytes.load(Ordering::Relaxed);
     let state = u64::from(VALUES) * VALUE as u64;
     assert!(broken >= state / BREAKS_AFTER - 1, "{broken} connections broke");
-    // The last connection carries more than the snapshot.
+    // Allow `LOST` bytes for each broken connection, and once more for the last connection, which carries other traffic
+    // besides the snapshot.
     assert!(
         bytes < state + (broken + 1) * LOST,
         "{bytes} bytes were sent for a state of {state}, over {broken} broken connections"

@@ -87,7 +87,8 @@ async fn a_reverted_replica_remembers_it_until_it_is_repaired() {
     cluster.stop().await;
 }
 
-/// After its restart, the leader no longer knows what was acknowledged. It still reports what it has applied.
+/// After its restart, the leader no longer knows what the reverted replica had acknowledged. But it still reports what
+/// it has applied itself, so the other two elect no replica that lacks those entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_is_elected_without_what_a_running_replica_has_applied() {
     let Reverted { mut cluster, leader, absent, victim } = revert_a_follower().await;
@@ -101,7 +102,8 @@ async fn nobody_is_elected_without_what_a_running_replica_has_applied() {
     cluster.stop().await;
 }
 
-/// The new leader's log is shorter than the old one's in the first case, and longer in the second.
+/// If the other two replicas elect a leader without the acknowledged write, the old leader keeps that write, and all
+/// raise an alarm. Runs twice: the new leader's log is first shorter than the old leader's, and then longer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_writes_are_a_lasting_alarm_and_are_kept() {
     for later_writes in [0, 20] {

@@ -95,12 +95,13 @@ async fn follow(
         if let Some(last) = last
             && stream.position() >= last
         {
-            // The position that a bookmark would have now is checked with the rest.
+            // Record the final position as an empty batch, like a watch bookmark, so that `check` verifies it too.
             received.batches.push((stream.position(), Vec::new()));
             return received;
         }
 
-        // When no further events match, only the position shows progress.
+        // Once the end is known, check the position regularly: it may reach the end without any matching event that
+        // would wake this task.
         let check_again =
             async { if last.is_some() { tokio::time::sleep(CHECK).await } else { std::future::pending().await } };
         let changed = async { end.changed().await.map_or((), drop) };

@@ -106,7 +106,7 @@ pub fn charge_step() -> Result<(), Exceeded> {
         return Ok(());
     }
 
-    // After a failure the count stays, so that every further step fails too.
+    // Reset the count only after a successful charge, so that after a failure every further step fails too.
     charge()?;
     STEPS.set(0);
     Ok(())

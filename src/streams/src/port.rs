@@ -9,7 +9,8 @@ use tokio::time::timeout;
 
 use crate::progress::{LINGER, closed, timeout_after};
 
-/// After one side has ended its direction, the other may still send. If it is silent for so long, it is probably done.
+/// After one side has ended its direction, the other may still send. If that other side is silent for this long, it is
+/// taken to have finished too.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How much output of a port is read and discarded after the client has left and the port has all input. It is more
 /// than the buffers of a socket hold.
@@ -49,8 +50,9 @@ pub(crate) async fn forward(
         finish.await;
         drop(downloading);
 
-        // Keep reading the port. A server may have to write before it reads on, and closing a socket with unread data
-        // discards what is unsent.
+        // Keep reading the port, and discard what it sends. The server in the Pod may have to write before it reads
+        // more input, and closing a socket with unread data would discard the input that has not been sent to the
+        // server yet.
         let mut nowhere = sink();
         tokio::select! {
             _ = copy(&mut from_port, &mut nowhere) => return,
@@ -72,7 +74,8 @@ async fn copy_direction(
 ) {
     let mut buffer = Vec::with_capacity(READ_BYTES);
     while let Some(Ok(1..)) = timeout_after(closed(opposite.clone()), SILENCE_MAX, from.read_buf(&mut buffer)).await {
-        // Data that a port never reads must not take the memory of the client's other streams for ever.
+        // Once the client has left, limit how long a write may block. Otherwise data that a port never reads would
+        // occupy, for ever, the buffer memory that it shares with the client's other streams.
         let written = timeout_after(closed(present.clone()), LINGER, to.write_all(&buffer)).await;
         if !matches!(written, Some(Ok(()))) {
             return;

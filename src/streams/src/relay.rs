@@ -39,9 +39,9 @@ pub async fn relay(
     }
 }
 
-/// Copies one direction, and then shuts it down. If the receiver is gone, discards the rest: a sender that is blocked
-/// in a write would not read what is still on its way to it. Once `lingers` has completed, a sender that stays silent
-/// counts as gone.
+/// Copies one direction, and then shuts it down. If the receiver is gone, keeps reading and discards the data:
+/// otherwise the sender would block in a write, and not read the data that is still on its way to it in the other
+/// direction. Once `lingers` has completed, a sender that stays silent for `LINGER` counts as gone.
 async fn copy_direction<F: Future<Output = ()>>(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
@@ -71,7 +71,8 @@ mod tests {
 
     use super::*;
 
-    /// One side sends and closes. The other one sends something before it reads, which cannot be delivered any more.
+    /// One side sends data and closes. The other side first writes something, which can no longer be delivered, and
+    /// then reads. It still receives all the data.
     #[tokio::test]
     async fn the_last_bytes_arrive_whoever_closes_first() {
         let sent: Vec<u8> = (0..200_000_u32).flat_map(u32::to_be_bytes).collect();

@@ -29,7 +29,7 @@ pub fn replace_with<E: From<io::Error>>(
     let new = path.with_added_extension("new");
     let attempt = || {
         let mut file = File::options().write(true).create(true).truncate(true).mode(mode).open(&new)?;
-        // The file may exist with another mode, from a write that was interrupted.
+        // Set the mode explicitly: the temporary file may be left from an interrupted write, with another mode.
         file.set_permissions(Permissions::from_mode(mode))?;
         write(&mut file)?;
 
@@ -48,7 +48,8 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     replace_with(path, PRIVATE, Survives::HostCrash, |file| file.write_all(content))
 }
 
-/// Like [`replace`], for files about running processes, which do not survive a crash of the host either.
+/// Like [`replace`], but without syncing. It is for files that describe running processes, since these processes do not
+/// survive a crash of the host either.
 pub fn replace_unsynced(path: &Path, content: &[u8]) -> io::Result<()> {
     replace_with(path, PRIVATE, Survives::ProcessCrash, |file| file.write_all(content))
 }

@@ -321,8 +321,8 @@ impl Inner {
                 Err(error) => {
                     let reason: Arc<str> = match error {
                         WriteError::Database(error) => {
-                            // A compaction has found corruption. After a failed sync, in contrast, the stored data may
-                            // be intact.
+                            // Mark the log as damaged only if a compaction has found corruption. After another error,
+                            // such as a failed sync, the stored data may be intact.
                             if error.kind() == ErrorKind::Corruption {
                                 self.mark_damaged(error.as_ref());
                             }
@@ -452,7 +452,7 @@ impl Inner {
     fn read_stored_range(&self, range: Range<u64>, max_bytes: u64) -> Result<(Vec<LogRecord>, ReadEnd), LogError> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(entry_key(range.end));
-        // A replica that catches up reads each entry only once.
+        // Bypass the block cache: a replica that catches up reads each entry only once.
         options.fill_cache(false);
         let mode = IteratorMode::From(&entry_key(range.start), Direction::Forward);
 
@@ -496,7 +496,8 @@ impl Inner {
 
             let (mut records, end) = self.read_stored_range(range.start..decoded_from, max_bytes)?;
             let shared = self.shared.lock();
-            // If the log was truncated meanwhile, the two parts may not belong together.
+            // Start over if the log was truncated meanwhile: the entries from the database and those from memory may
+            // not belong together.
             if shared.view.truncations != truncations {
                 continue;
             }

@@ -137,7 +137,8 @@ fn looks_torn(content: &[u8], from: usize) -> bool {
     if usize::from(u16::from_le_bytes([l0, l1])) <= payload.len() {
         return false;
     }
-    // The record seems to be cut short. But if the rest of the file matches the checksum, the length was changed.
+    // The length field reaches beyond the file, so the record seems to be cut short. But if the rest of the file
+    // matches the checksum, the record is complete and only its length field is corrupt.
     let checked = [&[kind], payload].concat();
     masked(crc32c(&checked)) != u32::from_le_bytes([c0, c1, c2, c3])
 }
@@ -215,7 +216,7 @@ fn first_damaged_offset(content: &[u8]) -> Option<usize> {
 /// Whether another record begins in `rest`, which is at `offset` in the file. Middle and last fragments do not count,
 /// because they belong to the damaged record.
 fn has_record_start(rest: &[u8], offset: usize) -> bool {
-    // Padded, so that offsets within blocks stay the same.
+    // Pad the front with zeros, so that each byte keeps its offset within its block.
     let skipped = offset % BLOCK_BYTES;
     let padded = [&vec![0; skipped], rest].concat();
     (skipped..padded.len()).any(|at| {

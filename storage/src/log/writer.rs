@@ -67,7 +67,7 @@ pub(super) struct Write {
 const BATCH_SPARE_BYTES: usize = 4 << 10;
 
 impl Write {
-    /// Whether to write the change at once. The committed entry can wait for the next write.
+    /// Whether to write the change at once. Only the position of the committed entry can wait for the next write.
     pub(super) const fn is_urgent(&self) -> bool {
         !matches!(self.change, Change::Committed(_))
     }
@@ -121,7 +121,7 @@ impl Writer {
         let bytes: u64 = group.iter().map(|write| write.change.size()).sum();
         let mut batch = WriteBatch::with_capacity_bytes(usize::try_from(bytes).unwrap_or(0) + BATCH_SPARE_BYTES);
 
-        // Only the last committed entry of the group is written.
+        // Of several committed positions in the group, only the last is written.
         let mut committed = None;
         let mut voted = None;
         let mut sync = Sync::NotNeeded;

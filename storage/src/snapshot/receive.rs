@@ -178,7 +178,8 @@ impl SnapshotReceiver {
             }
             let part = self.part(file);
             let offset = std::fs::metadata(&part).map_or(0, |found| found.len());
-            // A part that is longer than the file is invalid.
+            // If the partly received file is longer than the whole file should be, it is invalid: receive it again from
+            // the start.
             let offset = if offset > file.size { 0 } else { offset };
             // Files with the same content are sent once.
             wanted.entry(file.sha256.clone()).or_insert(Wanted { file: number, offset });

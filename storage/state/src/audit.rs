@@ -65,7 +65,7 @@ pub enum AuditStep {
 
 impl Audit {
     pub(crate) fn progress(&self) -> MutexGuard<'_, AuditProgress> {
-        // A panic while the lock was held has stopped the machine anyway.
+        // Ignore poisoning: a panic while the lock was held has stopped the state machine anyway.
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -23,8 +23,8 @@ pub enum Feature {
     /// reject. The features of levels 1 and 2 that are not listed here act at every level, since no release that lacks
     /// them can be a member beside this one.
     LevelInData,
-    /// Names in the state are in every serving certificate. That holds at every level: this variant only tells a
-    /// restore that an older backup may lack the names.
+    /// Every serving certificate contains the names and addresses stored in the state. This is done at every level, so
+    /// this variant only tells a restore that an older backup may lack these names.
     SharedNames,
     /// A downloaded backup can be encrypted as a whole. Below this level it keeps the format that the release of its
     /// data can restore.

@@ -98,7 +98,8 @@ impl HeadCache {
             self.bytes -= previous.as_ref().map_or(0, CachedHead::size);
 
             let Some(head) = head else { continue };
-            // The batch's key may be a slice of a log entry, and would keep the whole entry in memory.
+            // Reuse the cached key or make a copy: the batch's key may be a slice of a log entry, and would keep the
+            // whole entry in memory.
             let key = previous.map_or_else(|| Bytes::copy_from_slice(&key), |previous| previous.key);
             let cached = CachedHead { key, head };
             self.bytes += cached.size();

@@ -163,8 +163,8 @@ impl<'a, S: Store + ?Sized> Pending<'a, S> {
     }
 
     /// Loads the latest versions of the keys that the commands of this batch name: from the cache, and the rest with
-    /// one read of the store, which is cheaper than a read for each key. Versions beyond the limit are read when they
-    /// are needed.
+    /// one read of the store, which is cheaper than a read for each key. Stops after `PREFETCH_BYTES_MAX`; the
+    /// remaining versions are read when they are needed.
     pub(crate) fn prefetch(&mut self, mut keys: Vec<&Bytes>) -> Result<(), ApplyError> {
         keys.retain(|key| match self.head_cache.get(key) {
             Some(head) => {

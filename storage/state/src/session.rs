@@ -165,7 +165,7 @@ impl Sessions {
     /// Writes the changed rows.
     pub(crate) fn write<S: Store + ?Sized>(&mut self, pending: &mut Pending<'_, S>) {
         for (session, chunk) in std::mem::take(&mut self.changed) {
-            // Rows of closed sessions and of acknowledged outcomes have been deleted already.
+            // Skip closed sessions, and below acknowledged chunks: their rows have been deleted already.
             let Some(open) = self.open.get_mut(&session) else { continue };
             match chunk {
                 None => {

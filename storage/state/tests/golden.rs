@@ -124,7 +124,7 @@ fn txn(numbers: &mut Numbers, session: u64, sequence: u64, at_ms: u64, revision:
 
     let compares = (0..numbers.below(3).saturating_sub(1)).map(|_| compare(numbers)).collect();
     let ops = (0..numbers.below(4)).map(|_| op(numbers)).collect();
-    // Some expire before they are applied.
+    // Let some transactions expire before they are applied.
     let expires_at_ms = if numbers.below(6) == 0 { at_ms.saturating_sub(5) + numbers.below(10) } else { 0 };
     Txn { request_id: Some(RequestId { session, sequence }), expires_at_ms, ..Txn::new(compares, ops) }
 }

@@ -234,7 +234,7 @@ impl Model {
                         self.next();
                         self.keys.remove(*key);
                     }
-                    // `next` is after the deleted keys, and not after the first remaining one.
+                    // `next` must be after the deleted keys, and not after the first remaining one.
                     match expected.get(limit) {
                         Some(left) => {
                             assert!(!deleted.next.is_empty());

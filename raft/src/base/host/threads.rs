@@ -54,7 +54,8 @@ impl Threads {
 
     /// Waits until the threads have ended. Must not be called on one of them, or where blocking is forbidden.
     pub(crate) fn end(mut self) {
-        // Snapshots first: no new one starts while Raft shuts down.
+        // Stop the snapshot thread before the Raft thread, so that no new snapshot transfer starts while Raft shuts
+        // down.
         for runtime in [self.watchdog.take(), self.apart.take(), self.control.take()].into_iter().flatten() {
             runtime.shutdown_timeout(END_TIMEOUT);
         }

@@ -108,7 +108,8 @@ impl Admin {
         self.ask(Change::AddLearner(Member { id: id.0, address }), CHANGE_TIMEOUT).await.map(drop)
     }
 
-    /// Changes the address at which peers reach this replica. Works on the leader only, and is meant for the only member.
+    /// Changes the address at which peers reach this replica. Works on the leader only, and is meant for a control
+    /// plane with a single member.
     ///
     /// # Errors
     /// See [`AdminError`].
@@ -175,7 +176,8 @@ impl Admin {
             match TypeConfig::timeout(TRANSFER_ATTEMPT, moved).await {
                 Ok(Ok(())) => return Ok(ReplicaId(to)),
                 Ok(Err(_)) => return Err(AdminError::Stopped),
-                // A replica whose log is not complete yet declines, and nothing but this loop asks it again.
+                // Ask again: a replica whose log is not complete yet declines to take over, and only this loop repeats
+                // the request.
                 Err(_) if began.elapsed() < TIMEOUT => {}
                 Err(_) => {
                     return Err(AdminError::Timeout(format!(

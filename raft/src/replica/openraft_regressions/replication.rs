@@ -44,13 +44,15 @@ async fn a_snapshot_of_committed_entries_is_acknowledged_once_they_are_durable()
 
     let mut installing = std::pin::pin!(raft.install_full_snapshot(vote, snapshot));
     assert!(installing.as_mut().now_or_never().is_none());
-    // openraft takes snapshots from a channel of their own, one in each round of its loop.
+    // Let openraft's main loop run a few times, so that it sees the snapshot: it takes snapshots from a separate
+    // channel, one in each iteration.
     for _round in 0..3 {
         raft.with_raft_state(|_| ()).await.expect("runs");
     }
     assert!(installing.as_mut().now_or_never().is_none(), "it is acknowledged before the entries are durable");
 
-    // This append makes the first one durable.
+    // The throttled log holds the first append back until a second one arrives, so this append makes the first one
+    // durable.
     let next = Entry::new_blank(log_id(vote.leader_id.term, covered.index + 1));
     append(Some(covered), vec![next]).await.expect("it runs").expect("appended");
     let acknowledged = TypeConfig::timeout(DEADLINE, installing).await.expect("in time");
@@ -127,9 +129,9 @@ async fn catch_up(streams: &mut mpsc::UnboundedReceiver<AppendStream>) -> Append
     }
 }
 
-/// A purge waits for a stream that has not sent the entries yet, but only until that stream fails. The stream's
-/// requests may still be taken after that. It must not read the purged entries: that would count as a failed disk,
-/// which stops the leader.
+/// A purge of the log waits for an append stream that has not sent the entries yet, but only until that stream fails.
+/// The transport may still poll the stream for requests after that. The stream must not read the purged entries then:
+/// the failed read would count as a failed disk, which stops the leader.
 #[tokio::test]
 async fn a_failed_stream_reads_no_purged_entries() {
     let (machine, log, _) = machine();

@@ -71,8 +71,9 @@ impl RunnerPools {
 
         loop {
             let claim = self.threads.take(holder, 1).await;
-            // The claim must be held while the task is in the thread's queue, or a single thread would always find the pool
-            // empty. This also lets the runtime see timers and the tasks that other threads have woken.
+            // Yield while holding the claim, so that the claim counts while this task waits in the thread's queue.
+            // Otherwise, with a single thread, no task would ever find a claim taken, and the pool would limit nothing.
+            // Yielding also lets the runtime see timers and the tasks that other threads have woken.
             host::yield_now().await;
             let polled = poll_fn(|context| Poll::Ready(self.run_step(|| work.as_mut().poll(context)))).await;
             if let Poll::Ready(output) = polled {
@@ -80,7 +81,7 @@ impl RunnerPools {
             }
 
             drop(claim);
-            // `work` has the waker of this task.
+            // Sleep until `work` can continue. It was polled with this task's waker, and so wakes this task.
             futures::pending!();
         }
     }
@@ -112,7 +113,8 @@ mod tests {
             Handle::current().spawn(async move { pools.share_threads(&Holder::tenant(tenant), work).await })
         };
 
-        // The first tenant begins as the only one. Together the three would occupy all threads.
+        // Three tenants each start a step that blocks; without `block_in_place` they would occupy all threads. When the
+        // first one starts, it is still the only tenant.
         let mut releases = Vec::new();
         let mut rude = Vec::new();
         for tenant in ["first", "second", "third"] {

@@ -138,8 +138,9 @@ impl Changing<'_> {
                 Some(command::Kind::DropCluster(dropped)) if horizon.dropped.contains(&dropped.cluster) => {
                     meter.drop_cluster(&dropped.cluster);
                 }
-                // A replica that catches up may apply a cluster's deletion and the removal of its last traces in one
-                // batch.
+                // Drop these clusters from the meter too. A replica that catches up may apply `DropCluster` and
+                // `ForgetClusters` in one batch; the cluster is then no longer in `horizon.dropped`, and the arm above
+                // has skipped it.
                 Some(command::Kind::ForgetClusters(swept)) => {
                     swept.clusters.iter().for_each(|cluster| meter.drop_cluster(cluster));
                 }
@@ -179,7 +180,8 @@ pub(crate) async fn scan(applied: Arc<Applied>, meter: Arc<dyn Meter>) {
         match step.await {
             Ok(Ok(false)) => continue,
             Ok(Ok(true)) => {}
-            // The storage records the damage it met, and the replica stops because of that.
+            // Only log the error: the storage records any damage that it met, and the replica stops because of that
+            // record.
             Ok(Err(error)) => tracing::error!(%error, "cannot count what the tenants use"),
             Err(_) => return,
         }
@@ -201,13 +203,14 @@ fn count_page(
     let from = [last.as_slice(), &[0]].concat();
     let mut bytes = 0;
     store.scan_uncached(Family::Versions, &from, &[0xff; 64], &mut |row_key, value| {
-        // A tombstone is empty.
+        // Skip tombstones, which have an empty value.
         if let Some((key, _)) = row::split_version(row_key)
             && !value.is_empty()
             && let (Ok(key), Ok(record)) = (Key::from_bytes(Bytes::copy_from_slice(key)), Record::decode(value))
             && !horizon.dropped.contains(key.cluster())
         {
-            // The newest version of a key comes first.
+            // The versions of a key are stored newest first, so if the previous row has the same key, it is the version
+            // that replaced this one.
             let newer = row::split_version(last).filter(|(of, _)| *of == &**key.bytes());
             meter.count(&key, &record, newer.map(|(_, revision)| revision));
         }

@@ -99,7 +99,7 @@ fn what_a_meter_keeps_equals_a_recount() {
             let horizon = machine.horizon();
             metering.changing().applied([&entry].into_iter(), &events, &horizon);
 
-            // After a snapshot or a restart, nothing of the state is counted.
+            // Sometimes discard all counts and restart the scan, as happens after a snapshot or a restart.
             if rng.percent(3) {
                 metering.changing().replaced();
             }

@@ -162,7 +162,8 @@ impl View {
         Ok(())
     }
 
-    /// Whether an operation that is not committed yet writes `key`. A transaction cannot compare its revision.
+    /// Whether an operation that is not committed yet writes `key`. The transaction cannot then have a precondition on
+    /// the revision that this view shows for the key.
     #[must_use]
     pub fn is_pending(&self, key: &Key) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.get(key).is_some())
@@ -389,8 +390,8 @@ impl View {
         if now.dropped.contains(cluster) {
             return Err(ReadError::Dropped);
         }
-        // Once a deleted cluster's rows are all removed, it has no floor. It must not seem empty at a revision at which
-        // it had objects.
+        // Once all rows of a deleted cluster are removed, it has no floor and is no longer in `dropped`. Look for the
+        // row that records the removal, so that the cluster does not seem empty at a revision at which it had objects.
         if oldest < now.forgotten_upto && !now.floors.contains_key(cluster) {
             let swept = store.get(Family::Meta, &row::swept(cluster)).map_err(|error| translate(error.into()))?;
             if swept.is_some() {

@@ -28,8 +28,8 @@ use crate::transport::wire::{self, PeerStream, Tls};
 /// second.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// The first pause while it is not known whether the peer's process has ended. Its listener may close a moment after
-/// its connections.
+/// The first pause after a connection was lost, while it is not known whether the peer's process has ended. It is short
+/// because the listener of an ending process may close only a moment after its connections.
 const RETRY_UNDECIDED: Duration = Duration::from_millis(1);
 /// Maximum number of requests queued for sending.
 const OUTGOING_MAX: usize = 256;
@@ -170,15 +170,17 @@ async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>, is_
                 session.send_replace(None);
                 tracing::info!(peer = dial.hello.to, %why, "control connection closed");
 
-                // A read or a write may be the first to find that the peer has closed the connection. A timeout is not
-                // reported, because silence does not show that the peer's process has ended.
+                // Report every end but a timeout as a reset: either a read or a write may be the first to find that the
+                // peer has closed the connection. A timeout is not reported, because silence does not show that the
+                // peer's process has ended.
                 if why.kind() != io::ErrorKind::TimedOut {
                     // The receiver is dropped when this replica stops.
                     let _ = dial.resets.send(dial.hello.to);
                 }
 
                 if opened.elapsed() >= RETRY_MIN {
-                    // The next attempt shows whether the peer's process has ended, and an election may wait for that.
+                    // Reconnect at once: the attempt shows whether the peer's process has ended, and an election may be
+                    // waiting for that proof.
                     pause = RETRY_UNDECIDED;
                     continue;
                 }
@@ -208,8 +210,8 @@ pub(crate) async fn introduce(mut stream: PeerStream, hello: &Hello) -> io::Resu
     stream.write_all(&hello_frame).await?;
     stream.flush().await?;
 
-    // No request is sent before the peer has accepted the introduction, so no other frame can follow the acceptance
-    // that this reader would swallow.
+    // This temporary reader may buffer more than one frame, but loses none: no request has been sent yet, so the peer
+    // sends nothing after its `Welcome`.
     match Reader::new(&mut stream).next().await?.body {
         Some(Body::Welcome(welcome)) if welcome.refused.is_empty() => Ok(stream),
         Some(Body::Welcome(welcome)) => Err(io::Error::new(io::ErrorKind::PermissionDenied, welcome.refused)),

@@ -137,7 +137,8 @@ impl Reader {
 
         let given_up = lane.silent_since.map(|since| since + SILENCE_MAX_NS);
         if let Some(at) = given_up.filter(|at| *at <= now) {
-            // This also overrides a reset that is under way, which would arrive too late.
+            // The reader has given up on the silent connection, so reset it as of that time. This overrides a reset
+            // that is still under way and would arrive later.
             state.reset_at = Some(state.reset_at.map_or(at, |reset| reset.min(at)));
         }
         if state.reset_at.is_some_and(|at| at <= now) {

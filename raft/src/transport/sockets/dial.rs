@@ -26,8 +26,8 @@ pub(crate) type Channel = MapRequest<tonic::transport::Channel, fn(Request) -> R
 
 /// HTTP/2 sends a ping on a connection on which nothing has arrived for this long.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// How long the keep-alive ping of a data connection may wait behind data. The dialling side notices silence much
-/// sooner.
+/// How long the keep-alive ping of a data connection may wait behind data. It can be this long because the dialling
+/// side has a timer of its own, which closes a silent connection much sooner.
 pub(crate) const DATA_PING_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the keep-alive ping of a snapshot connection may wait. A full window passes in this time at the supported
 /// bandwidth, and an interrupted snapshot continues where it stopped.

@@ -120,8 +120,8 @@ impl Ledger {
             }
         }
 
-        // Holders can exceed the common part, when memory that is already in use is counted afterwards. That excess
-        // takes nothing from the shares of other holders.
+        // Count at most the common part as borrowed. Holders can exceed it when memory that is already in use is
+        // counted afterwards, and that excess must take nothing from the shares of other holders.
         let used = self.within_shares + self.borrowed.min(common);
         if used + amount + reserve > total || awaited == Some(Lack::Total) {
             return Some(Lack::Total);

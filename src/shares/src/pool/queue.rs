@@ -95,7 +95,8 @@ impl Queue {
         let mut lines = Vec::from_iter(&self.lines);
         lines.sort_by_cached_key(|(holder, line)| (ledger.held_by(holder).sum(), line.since));
 
-        // Small requests must not keep taking the units that a large one before them waits for.
+        // Remember the limit at which earlier requests wait, and let no later request take room under it. Otherwise
+        // small requests could keep taking the units that a large one before them waits for.
         let mut awaited = None;
         for (holder, line) in lines {
             let (ticket, request) = line.requests.first_key_value()?;

@@ -50,8 +50,8 @@ pub async fn run(
     connection.leave().await;
 }
 
-/// Waits until the node has accepted all streams, since it discards data that comes earlier. `None` if the node is
-/// gone.
+/// Waits until the node has accepted all streams, since the node discards data that arrives before that. `None` if the
+/// node is gone.
 async fn wait_until_accepted(connection: &mut Connection, wanted: Wanted) -> Option<CommandStreams> {
     let mut opened = CommandStreams::default();
     while opened.lacks(wanted, true) {

@@ -35,7 +35,8 @@ const UNSENT_FRAMES_MAX: usize = 8;
 const WRITE_BYTES: usize = 64 * 1024;
 /// How often pings are sent. That the other side is gone is only noticed when something is sent to it.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a client has to close the connection after the last stream, before it is asked to.
+/// How long a server waits, after the last stream, for the client to close the connection, before it sends a GOAWAY
+/// frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Error)]
@@ -88,8 +89,8 @@ pub struct StreamWriter {
     frames: mpsc::Sender<Sent>,
 }
 
-/// Detects that the other side has reset the stream, or that the connection has ended. While it exists, the stream
-/// counts as open.
+/// Detects that the other side has reset the stream, or that the connection has ended. While any `Gone` of a stream
+/// exists, the stream counts as open.
 #[derive(Debug, Clone)]
 pub struct Gone(pub(super) watch::Receiver<()>);
 
@@ -137,7 +138,8 @@ impl Connection {
             let mut read = pin!(read(reader, streams, own));
             let ended = tokio::select! {
                 ended = &mut read => ended,
-                // What the other side has sent may not have been read yet, and it may still have to read the rest.
+                // Writing has ended or failed. Keep reading instead of closing the socket: frames from the other side
+                // may still be unread here, and the other side may not yet have read all that this side has written.
                 _ = write(writer, unsent, side) => read.await,
             };
             if let Err(error) = ended {
@@ -154,14 +156,14 @@ impl Connection {
         Some(stream)
     }
 
-    /// Ends the connection after all of its streams. Usually the client closes it first.
+    /// Ends the connection once all of its streams have ended. Usually the client closes the connection first.
     pub async fn close(mut self) {
         self.opened.close();
         let _still_open = timeout(CLOSE_TIMEOUT, self.frames.closed()).await;
         self.end(self.last_stream).await;
     }
 
-    /// Ends the connection of a client after what it has sent.
+    /// Ends a client's connection once the frames that it has queued are sent.
     pub(super) async fn leave(mut self) {
         self.opened.close();
         let _stuck = timeout(IDLE_TIMEOUT, self.end(0)).await;
@@ -181,7 +183,8 @@ impl Drop for Connection {
 }
 
 impl StreamReader {
-    /// The next data. `None` after the last that the other side has sent, also if it is gone.
+    /// The next data. `None` once all data that the other side has sent is read, and that side has ended the stream or
+    /// is gone.
     pub async fn read(&mut self) -> Option<Bytes> {
         poll_fn(|context| self.poll_read(context)).await
     }
@@ -262,8 +265,9 @@ async fn read(
             Ok(Ok(_)) => silence = Duration::ZERO,
             Ok(Err(error)) => return Err(error.into()),
             Err(_silence) if streams.replies.is_closed() => silence += PING_INTERVAL,
-            // A client pings only after silence, when no output is on its way. Otherwise a server that has closed its
-            // socket would answer the ping with a TCP reset, and discard the output that waits for a slow reader.
+            // A client pings only after silence, when no output is on its way. If it pinged earlier, a server that has
+            // already closed its socket would answer with a TCP reset, which discards the output that a slow client has
+            // not read yet.
             Err(_silence) if streams.side == Side::Client => drop(streams.replies.try_send(Sent::Ping(1))),
             Err(_silence) => {}
         }
@@ -344,7 +348,7 @@ impl StreamTable {
     }
 
     async fn data(&mut self, id: u32, data: Bytes, fin: bool) {
-        // The stream may have ended here before the other side learned of that.
+        // Ignore data for an unknown stream: the stream may have ended here before the other side learned of that.
         let Some(open) = self.open.get_mut(&id) else { return };
         if !data.is_empty()
             && let Some(pieces) = &open.pieces

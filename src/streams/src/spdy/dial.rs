@@ -74,7 +74,8 @@ impl AsyncRead for Forwarded {
     ) -> Poll<io::Result<()>> {
         let before = buffer.remaining();
         ready!(Pin::new(&mut self.input).poll_read(context, buffer))?;
-        // A node sends the text of an error before it ends the data.
+        // At the end of the data, look for an error text. A node sends it before it ends the data, so it has arrived by
+        // now.
         if buffer.remaining() == before
             && let Poll::Ready(Some(text)) = self.errors.poll_read(context)
         {

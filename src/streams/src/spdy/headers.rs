@@ -123,7 +123,7 @@ impl HeaderReader {
                 return Err(FrameError::TooLarge);
             }
 
-            // A full chunk may not be all that there is.
+            // The block is complete only if the chunk was not filled. After a full chunk, more output may follow.
             if written < chunk.len() {
                 return if compressed.is_empty() { Headers::parse(&block) } else { Err(FrameError::Headers) };
             }

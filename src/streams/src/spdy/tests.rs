@@ -363,7 +363,8 @@ async fn unread_data_is_bounded() {
 }
 
 /// A container runtime sends the rest of the output and the status, resets all streams and closes its connection. The
-/// user's client reads that slowly, and still sends input that cannot be delivered.
+/// user's client reads slowly, and still sends input that cannot be delivered. It receives all output and the status
+/// anyway.
 #[tokio::test]
 async fn output_outlasts_the_connection_of_a_node() {
     let output: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_be_bytes).collect();

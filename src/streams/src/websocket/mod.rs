@@ -69,8 +69,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const FIRST_MESSAGE_DELAY: Duration = Duration::from_millis(100);
 /// The longest message of a client to a command on an agent. Some clients send a whole file as one.
 const COMMAND_MESSAGE_MAX: usize = 32 << 20;
-/// The longest message in a tunnel, or that a replica translates, since all tenants share a replica's memory. `kubectl`
-/// sends 32 KiB.
+/// The longest message in a tunnel, or that a replica translates to SPDY. It is lower than the limit on an agent, since
+/// all tenants share a replica's memory. `kubectl` sends 32 KiB.
 pub(crate) const MESSAGE_MAX: usize = 4 << 20;
 const READ_BYTES: usize = 16 << 10;
 /// Bytes that wait in each stream.
@@ -154,7 +154,7 @@ async fn exchange(
     received: &Progress,
 ) {
     let linger = async {
-        // If sending fails, the connection is broken, and reading ends by itself after the last input.
+        // If sending fails, start no timeout: the connection is broken, so reading ends by itself after the last input.
         if send.await.is_err() {
             pending::<()>().await;
         }
@@ -259,7 +259,7 @@ async fn send(
     let Outputs { mut stdout, mut stderr } = outputs;
 
     sleep(FIRST_MESSAGE_DELAY).await;
-    // Some clients wait for a first message.
+    // Send an empty message, because some clients wait for a first message.
     let first = if stdout.is_some() { STDOUT } else { ERROR };
     to.send(dialect.encode(first, &[])).await?;
 

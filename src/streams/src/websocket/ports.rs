@@ -19,7 +19,8 @@ use crate::websocket::{BUFFER_BYTES, COMMAND_MESSAGE_MAX, Dialect, PING_INTERVAL
 /// The maximum number of ports. Each takes two channels, and the number of a channel has one byte.
 pub const PORTS_MAX: usize = 128;
 
-/// Connects to each port with `dial`, whose error is a text for the client. The WebSocket ends with the output of all ports.
+/// Connects to each port with `dial`, whose error is a text for the client. The WebSocket is closed once the output of
+/// all ports has ended.
 pub async fn serve_ports<T: AsyncRead + AsyncWrite, F: Future<Output = Result<T, String>>>(
     io: impl AsyncRead + AsyncWrite,
     dialect: Dialect,

@@ -27,8 +27,8 @@ pub fn tunnel(io: impl AsyncRead + AsyncWrite) -> (DuplexStream, impl Future<Out
         };
         let download = async {
             let sent = send(&mut from_inner, to_client).await;
-            // Discard further output. A writer that is blocked because the client is gone would not read the rest of
-            // its input.
+            // Discard further output of the inner stream. Otherwise its user would block in a write once the client is
+            // gone, and not read the rest of the client's input.
             copy(&mut from_inner, &mut sink()).await?;
             sent
         };

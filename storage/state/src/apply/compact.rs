@@ -58,7 +58,8 @@ pub(super) fn apply<S: Store + ?Sized>(
     ensure(reached > floor, "a compaction has not raised the floor")?;
     ensure(reached <= facts.revision.get(), "a floor is above the latest revision")?;
 
-    // Changes that were written before feature level 2 (a version of the stored format) have no time.
+    // Record the time of the last removed change, if it has one. Changes that were written before feature level 2 (a
+    // version of the stored format) have none.
     if wall_ms != 0 {
         pending.batch.put(Family::Meta, row::floor_time(cluster), Bytes::copy_from_slice(&wall_ms.to_be_bytes()));
     }

@@ -61,7 +61,8 @@ impl SweepCursors {
 
         let mut rows = self.count_rows(store, dropped, bytes_max)?;
         if rows == 0 && self.is_sweeping {
-            // Keys may have expired since, and their tombstones may lie before the cursors.
+            // Search once more from the beginning before the sweep ends: keys may have expired since the cursors moved,
+            // and their tombstones may lie before the cursors.
             self.starts.clear();
             rows = self.count_rows(store, dropped, bytes_max)?;
         }
@@ -83,8 +84,9 @@ impl SweepCursors {
         for cluster in dropped {
             let Ok(prefix) = KeyPrefix::cluster(cluster) else { continue };
 
-            // A cluster is announced as dropped before the batch with its mark is written, and that batch may still add
-            // rows to it. So its cursors must not move until the mark is in the store.
+            // Skip a cluster whose mark is not in the store yet, so that its cursors do not move. Readers learn that a
+            // cluster is dropped before the batch with its mark is written, and that batch may still add rows to the
+            // cluster.
             let is_new = *self.cursor_mut(Family::Versions, &prefix) == *prefix.bytes();
             if is_new && store.get(Family::Meta, &row::dropped(cluster))?.is_none() {
                 continue;
@@ -227,7 +229,8 @@ fn remove<S: Store + ?Sized>(
     let (rows, has_more) = pending.rows(family, cursor, to, budget)?;
     *cursor = rows.first().map_or_else(|| Bytes::copy_from_slice(to), |(row_key, _)| row_key.clone());
 
-    // If there are more rows, they may include further versions of the last key.
+    // If there are more rows, they may include older versions of the last key, so that key's newest version is kept for
+    // now.
     let last = if has_more { rows.last() } else { None };
     let incomplete_key = last.and_then(|(row_key, _)| row::split_version(row_key)).map(|(key, _)| key.to_vec());
 

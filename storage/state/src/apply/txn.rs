@@ -208,7 +208,8 @@ fn validate(txn: &Txn) -> Result<(String, Vec<Key>), String> {
     }
 
     let parse = |bytes: Bytes| Key::from_bytes(bytes).map_err(|error| error.to_string());
-    // Events keep these keys for a while. As slices of the log entry they would keep the whole entry in memory.
+    // Copy the keys, because events keep them for a while. As slices of the log entry they would keep the whole entry
+    // in memory.
     let named = txn.ops.iter().filter_map(op_key);
     let keys = named.map(|key| parse(Bytes::copy_from_slice(key))).collect::<Result<Vec<_>, _>>()?;
     let compared = txn.compares.iter().map(|Compare { key, .. }| parse(key.clone())).collect::<Result<Vec<_>, _>>()?;

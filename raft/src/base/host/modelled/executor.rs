@@ -53,7 +53,7 @@ impl Wake for Task {
 
     fn wake_by_ref(self: &Arc<Self>) {
         if !self.is_runnable.swap(true, Ordering::Relaxed) {
-            // The queue is gone when the thread ends.
+            // Ignore the error: the thread-local queue is already destroyed if the thread is ending.
             let _ = RUNNABLE.try_with(|runnable| runnable.borrow_mut().push_back(Arc::clone(self)));
         }
     }
@@ -179,7 +179,7 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if self.waker.is_some() {
-            // The timers are gone when the thread ends.
+            // Ignore the error: the thread-local timers are already destroyed if the thread is ending.
             let _ = TIMERS.try_with(|timers| timers.borrow_mut().remove(&self.key));
         }
     }

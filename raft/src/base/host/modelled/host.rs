@@ -33,9 +33,9 @@ struct HostState {
     id: u64,
     dead: AtomicBool,
     paused: AtomicBool,
-    /// Every thread that uses the disk waits for it for ever.
+    /// Whether the disk hangs: every thread that uses the disk waits for ever.
     hangs: AtomicBool,
-    /// A large write to the state never ends.
+    /// Whether writes stall: a large write to the state never ends.
     stalls: AtomicBool,
     /// How fast the host's monotonic clock runs, in parts per million above true time.
     drift_ppm: AtomicI64,
@@ -232,7 +232,7 @@ impl Host {
         };
 
         *slot.work.lock() = Some(Box::pin(async move {
-            // The result may not be awaited.
+            // Ignore the error: the `JoinHandle` may have been dropped.
             let _ = done.send(work.await);
         }));
         executor::spawn(Box::pin(HostedTask { host: self.clone(), thread, number, slot, waiting: None }));

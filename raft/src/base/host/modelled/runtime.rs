@@ -82,7 +82,8 @@ impl AsyncRuntime for Runtime {
         T: Future + Send + 'static,
         T::Output: Send + 'static,
     {
-        // The simulation's own tasks have no host and outlive all hosts.
+        // A task that is spawned outside any replica's host belongs to the simulation itself. It runs on `ground`, a
+        // host that outlives all others.
         Host::current().unwrap_or_else(world::ground).spawn(future)
     }
 
