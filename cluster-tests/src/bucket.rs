@@ -136,7 +136,7 @@ impl State {
         if let Some((start, status)) = self.fault
             && head.starts_with(start)
         {
-            // Amazon's errors repeat the request too.
+            // The error quotes the request, as those of Amazon S3 do.
             let error = format!("<Error><Code>Fault</Code><Message>planted</Message><Request>{head}</Request></Error>");
             return Some((status, error.into()));
         }

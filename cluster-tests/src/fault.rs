@@ -475,10 +475,10 @@ impl Active {
                 let is_away = |id: &u16| self.may_end(*id) || !cluster.running().contains(id);
                 without(cluster, &cluster.ids().into_iter().filter(is_away).collect::<Vec<_>>())
             }
-            // The other replicas need longer to notice these faults, so only the time limit that holds under any fault
-            // applies.
+            // The other replicas need longer than `to_serve` allows to notice these faults. So name none here, and
+            // leave it to the check that a majority serves under any fault, which has a longer time limit.
             Self::Hang(_) | Self::Revert(_) | Self::LargeWrite(_) => Vec::new(),
-            // These faults write through the other replicas themselves, with stricter limits.
+            // Name none, since these faults have their own client that writes meanwhile, and their own stricter limits.
             Self::Sick(_) | Self::Upgrade(_) | Self::Greedy(_) => Vec::new(),
         }
     }

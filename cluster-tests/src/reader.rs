@@ -451,7 +451,7 @@ fn prepare_build(root: &Path, quiltd: &Path, xtask: &Path, kubectl: &Path) -> Re
         ("CARGO_TARGET_DIR", target.to_owned()),
         ("QUILTD_KUBECTL", kubectl.to_owned()),
         ("QUILTD_CACHE", root.join("tmp")),
-        // The library need not be real, since no command of a page links RocksDB.
+        // This directory has no RocksDB library. That is enough, since no command of a page links RocksDB.
         ("ROCKSDB_LIB_DIR", root.join("tmp")),
     ];
     for name in ["RUSTUP_TOOLCHAIN", "LIBCLANG_PATH"] {

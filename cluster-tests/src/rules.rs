@@ -207,7 +207,7 @@ impl Places {
             .replace("10.0.0.", &format!("{}.", self.network));
 
         for (at, (api, http)) in (0_u16..).zip(&self.ports) {
-            // The comma protects inserted ports from being replaced again.
+            // A comma, which is removed below, keeps an inserted port from being replaced again in a later iteration.
             text = text.replace(&format!("127.0.0.1:{}", API_PORT + at), &format!("127.0.0.1:,{api}"));
             text = text.replace(&format!("127.0.0.1:{}", HTTP_PORT + at), &format!("127.0.0.1:,{http}"));
         }
@@ -269,7 +269,7 @@ mod tests {
         assert_eq!(adapt("quiltd server --id 1 \\\n  --listen 10.0.0.1:6443\n"), Step::Terminal(server));
     }
 
-    /// If the scripts find the built programs, they are run themselves.
+    /// If the repository's scripts would use the programs built for this test, the real script runs, in the repository.
     #[test]
     fn scripts_are_run_in_the_clone() {
         let places = Places { clone: Some("/c".into()), ..places() };

@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     /// A process that waited for a CPU three times as long as it ran was four times slower. The delay of a stalled disk
-    /// is subtracted. Neither excuses everything.
+    /// is subtracted. Both corrections are capped, so that the estimated time never drops to zero.
     #[test]
     fn withheld_time_is_subtracted() {
         let seconds = Duration::from_secs;

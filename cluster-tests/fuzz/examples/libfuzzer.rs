@@ -1,5 +1,6 @@
-//! The target that `QUILTD_FUZZ_TARGET` names, under libFuzzer. With `QUILTD_FUZZ_DIR` instead, writes the seeds of every
-//! target to `TARGET/corpus/` there, and prints their names. `./scripts/fuzz` builds and runs it.
+//! Runs the fuzz target that `QUILTD_FUZZ_TARGET` names under libFuzzer. If `QUILTD_FUZZ_DIR` is set, it instead writes
+//! the seed inputs of every target to `TARGET/corpus/` in that directory, and prints the targets' names.
+//! `./scripts/fuzz` builds and runs this program.
 #![no_main]
 
 use std::env::var_os;

@@ -15,11 +15,12 @@ pub(crate) fn check(query: &[u8]) -> Option<()> {
     assert!(response[..2] == query[..2]);
     assert!(response.len() <= 4096);
 
-    // The code of a response without an error is 0.
+    // The query counts as accepted if the response code (the low four bits) is 0, which means no error.
     (response[3].trailing_zeros() >= 4).then_some(())
 }
 
-/// Checks that any settings reach an agent unchanged, and that the agent's answers stay valid.
+/// Checks that any DNS settings survive the JSON in which they are sent to a node's agent, and that the agent's
+/// responses still have the id of their query.
 pub(crate) fn check_settings(input: &[u8]) -> Option<()> {
     let (settings, warnings) = DnsSettings::read(&json!({"data": {"a.server": crate::text(input)?}}));
     let network: ClusterNetwork = serde_json::from_value(json!({"dns": settings})).expect("a network");

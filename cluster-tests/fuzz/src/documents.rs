@@ -88,7 +88,8 @@ pub(crate) fn check_protobuf(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// The bodies that were recorded from kubectl, and an empty object of every kind that has a wire form.
+/// Returns the request bodies that were recorded from kubectl, and an empty object of every kind that has a protobuf
+/// encoding.
 pub(crate) fn protobuf_seeds() -> Vec<Vec<u8>> {
     let kinds = || (0..=u8::MAX).zip(registry().kinds());
     let recorded = include_str!("../../../src/objects/src/codec/decode/tests/kubectl.txt").lines().filter_map(|line| {

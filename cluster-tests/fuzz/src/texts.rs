@@ -94,8 +94,8 @@ pub(crate) fn check_jsonpath(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// The input is a token, or lines with its parts before they are encoded. Checks that a signature has only one
-/// spelling, and that the header means the same as to any other JSON parser.
+/// The input is a token, or lines with its parts before they are encoded. Checks that only one base64 encoding of a
+/// signature is accepted, and that the parsed header agrees with what `serde_json` reads from it.
 pub(crate) fn check_jwt(input: &[u8]) -> Option<()> {
     let parts: Vec<_> = input.split(|byte| *byte == b'\n').map(|part| URL_SAFE_NO_PAD.encode(part)).collect();
     let token = if parts.len() > 1 { &parts.join(".") } else { text(input)? };

@@ -16,8 +16,9 @@ fn fail(error: c_int) -> c_int {
     -1
 }
 
-/// Replaces a function that opens a file. The C functions take `mode` only with some flags. On the supported machines a
-/// missing argument is a register with arbitrary content, and the called function ignores it too.
+/// Replaces a function that opens a file. The C functions take `mode` only with some flags, but the replacement always
+/// passes it on. That is harmless: on the supported machines an omitted argument is a register with arbitrary content,
+/// which the original function ignores.
 macro_rules! opens {
     ($($name:ident;)*) => {$(
         /// # Safety
@@ -220,7 +221,7 @@ macro_rules! allocates {
         /// The caller must meet the requirements of the C library's function.
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $name(file: c_int, mode: c_int, at: off_t, length: off_t) -> c_int {
-            // Only check whether there is space. What is written afterwards is counted then.
+            // Take no space for the allocation itself. The bytes are counted when they are written.
             if mode & libc::FALLOC_FL_PUNCH_HOLE == 0 && !take_space(file, 0) {
                 return fail(libc::ENOSPC);
             }

@@ -51,7 +51,7 @@ fn real_ns(clock: libc::clockid_t) -> Option<i128> {
     (done == 0).then(|| i128::from(time.tv_sec) * SECOND + i128::from(time.tv_nsec))
 }
 
-/// The highest monotonic time returned so far. It never goes back, whatever the words say.
+/// The highest monotonic time returned so far. It keeps that clock from going back, whatever fault the harness sets.
 static HIGHEST: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the wrong time that a clock has to show, in nanoseconds. `None` if the clock has no fault.
@@ -69,8 +69,8 @@ fn shown(clock: libc::clockid_t) -> Option<i128> {
     let fault = read_fault(words)?;
     let now = real_ns(clock)?;
 
-    // Uses one reading for both the time and the duration of the drift. Between two readings the process may have to
-    // wait for a CPU, and a stopped clock would appear to move.
+    // Use one reading of the real clock for both the time and the duration of the drift. With two readings the process
+    // might wait for a CPU in between, and a clock that the harness has stopped would appear to move.
     let drifted_until = if clock == libc::CLOCK_BOOTTIME { real_ns(libc::CLOCK_MONOTONIC)? } else { now };
     let drifting = drifted_until - fault.since_ns;
     let shown = (now + fault.offset_ns + drifting * fault.drift_ppm / MILLION).max(0);

@@ -500,7 +500,7 @@ impl LogEngine for SimulatedLog {
             done(result);
         });
 
-        // Record observations in the order in which they may become known.
+        // Report the vote to the checker before `done` runs, since the replica may send it to a peer right after that.
         let observe_vote = || {
             if let Some((term, candidate, leads)) = seen {
                 self.disk.checker.observe(&Observation::Voted { replica, term, candidate, leads });

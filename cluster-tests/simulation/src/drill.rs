@@ -17,8 +17,8 @@ use crate::observation::{Observation, Write};
 use crate::plan::Plan;
 use crate::world::{CLUSTER, Simulation, status};
 
-/// Wall clocks lag by this much. Cluster time is corrected towards the wall clock, which would otherwise hide that
-/// cluster time was lost.
+/// Wall clocks are set back by this much. Cluster time catches up with a wall clock that is ahead of it, which would
+/// hide that cluster time fell behind real time during a change of leader.
 const WALL_BEHIND_MS: i64 = 60_000;
 /// A write that takes longer has failed.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(30);

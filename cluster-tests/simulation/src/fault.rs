@@ -109,7 +109,7 @@ impl FaultInjector {
         self.rng.pick(&nodes).cloned()
     }
 
-    /// Draws how long a fault lasts. In long worlds one fault in four is long too.
+    /// Draws how long a fault lasts. In worlds that run for long, one fault in four may last several times as long.
     fn draw_duration_ms(&mut self, least_ms: u64, most_ms: u64) -> u64 {
         let times = self.sim.plan.pace.long_fault();
         let most_ms = if times > 1 && self.rng.percent(25) { most_ms * times } else { most_ms };
@@ -469,7 +469,8 @@ impl FaultInjector {
 
         let lasts = self.draw_duration_ms(500, 8_000);
         self.run_later(lasts, |sim| {
-            // Once the simulation has ended all faults, the network must stay free of them.
+            // Restore the usual delays and losses, unless the simulation has ended all faults and the network must stay
+            // free of them.
             if sim.injects_faults() {
                 sim.net.set_weather(sim.plan.weather);
             }

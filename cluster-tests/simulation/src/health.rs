@@ -51,7 +51,7 @@ async fn check(sim: &Arc<Simulation>, node: &Node) {
 
         sleep(STEP).await;
         waited += STEP;
-        // A suspended process answers no probe.
+        // Give up if the readiness has changed, or if the process is dead or paused and so can answer no request.
         if is_ready(node) != was_ready || host.is_dead() || host.is_paused() {
             return;
         }

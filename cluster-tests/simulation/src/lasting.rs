@@ -40,7 +40,7 @@ pub enum Lasting {
     AllDropLargePackets,
     /// The leader drops large packets, and the replicas that could replace it die as it gives up the leadership.
     NoSuccessor,
-    /// The majority needs a snapshot, which takes long on its links.
+    /// A majority exists only once a follower has received a snapshot, which takes long on that follower's links.
     SlowSnapshot,
     /// The reads of the leader's disk hang.
     ReadsHang,
@@ -170,8 +170,8 @@ impl LastingWorld<'_> {
         self.expect_service_without(victim).await
     }
 
-    /// Drops large packets on all links. Only a bare majority runs, so no leader can be elected that lacks the large
-    /// entry.
+    /// Drops large packets on all links, and checks that no replica serves after a large write. Only a bare majority
+    /// runs, so no leader can be elected that lacks the large entry.
     async fn drop_all_large_packets(&self) -> Option<()> {
         let nodes = self.sim.nodes();
         let leader = self.find_leader().await?;
@@ -258,8 +258,8 @@ impl LastingWorld<'_> {
         self.expect_service_without(&[]).await
     }
 
-    /// Waits as long as readiness may be wrong. Then checks that exactly the replicas not in `out` serve and are ready,
-    /// and that the leader counts them.
+    /// Waits for the time that readiness may take to become correct. Then checks that exactly the replicas not in `out`
+    /// serve and are ready, and that the leader derives the number of tolerated failures from them.
     async fn expect_service_without(&self, out: &[Arc<Node>]) -> Option<()> {
         self.wait(health::BOUND).await?;
         let nodes = self.sim.nodes();

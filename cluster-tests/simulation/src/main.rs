@@ -115,7 +115,7 @@ fn main() -> Result<ExitCode> {
 
     let mut each = |verdict: &simulation::Verdict| {
         if !args.quiet || verdict.violation.is_some() {
-            // A closed pipe does not matter: the exit code has the result.
+            // Ignore a failed write, as to a closed pipe: the exit code still reports the result.
             let _ = writeln!(out, "{verdict}");
         }
     };

@@ -38,7 +38,8 @@ pub(crate) async fn watch(sim: Arc<Simulation>) {
     }
 }
 
-/// Writes and reads through a majority that is well now, until that succeeds or the majority is disturbed.
+/// Writes and reads through a majority of replicas that have no fault now, until that succeeds or one of them gets a
+/// fault. Records a failure if the time limit passes first.
 pub(crate) async fn check(sim: &Arc<Simulation>) {
     let Some(majority) = find_majority(sim).await else { return };
     if !sim.injects_faults() {
@@ -55,7 +56,8 @@ pub(crate) async fn check(sim: &Arc<Simulation>) {
     let mut waited = Duration::ZERO;
     while is_well(sim, &majority) && have_same_voters(&majority).await {
         let served = probes.served.lock().clone();
-        // Broken links can leave several majorities that overlap. Only the majority with the leader can serve.
+        // Broken links can leave several majorities that overlap, and only the one with the leader can serve. So with a
+        // broken link it is enough that as many replicas serve as the chosen majority has.
         let has_broken_link = voters.iter().any(|from| voters.iter().any(|to| !sim.net.can_dial(*from, *to)));
         if served.is_superset(&ids) || has_broken_link && served.len() >= ids.len() {
             break;
@@ -99,7 +101,7 @@ async fn have_same_voters(set: &[Voter]) -> bool {
     set.iter().zip(now).all(|(voter, now)| now.as_ref() == Some(&voter.voters))
 }
 
-/// Finds a largest set of replicas that is well.
+/// Finds a largest majority of replicas that run without a fault and can connect to each other.
 async fn find_majority(sim: &Simulation) -> Option<Vec<Voter>> {
     let mut sound = Vec::new();
     for node in sim.nodes() {

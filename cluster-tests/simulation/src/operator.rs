@@ -86,7 +86,8 @@ impl Operator {
         let keep = self.rng.between(0, 200);
         let checker = Arc::clone(&self.sim.checker);
         let done = run_on(&host, async move {
-            // History can only be compacted up to a revision that can be read. The latest revision always can.
+            // History can only be compacted up to a revision that can be read. The latest revision always can be, so it
+            // is sometimes used instead of an older one.
             let view = replica.read(quilt_raft_simulated::Consistency::Stale, Duration::from_secs(1)).await.ok()?;
             let floor = Revision::new(view.revision().get().saturating_sub(keep));
             let floor = if keep < 50 { view.revision() } else { floor };

@@ -77,7 +77,7 @@ impl Pace {
         }
     }
 
-    /// The longest wait for a watch before its position is read.
+    /// The longest time that a watcher waits for events before it reads the revision that its watch has reached.
     pub(crate) const fn timeout_ms_max(self) -> u64 {
         match self {
             Self::Busy => 1_500,

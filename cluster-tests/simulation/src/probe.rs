@@ -24,7 +24,7 @@ pub(crate) async fn write_and_read(sim: &Arc<Simulation>, node: &Node, bytes: us
 
     let value = client.unique() + &"x".repeat(bytes);
     let write = PlannedWrite { key: key(0), value: Some(value.into()), ttl_ms: 0, expected: None };
-    // The task records the outcome even if it comes too late.
+    // Run the write in its own task, which reports the outcome to the invariant checks even after the deadline.
     let serving = sim.spawn(async move {
         let outcome = client.propose_within(DEADLINE, &host, &replica, vec![write]).await;
         matches!(outcome, Outcome::Applied(..))

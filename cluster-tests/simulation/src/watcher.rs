@@ -1,5 +1,5 @@
 //! Simulated watchers. Each follows a key prefix through one random replica after the other, and resumes where its last
-//! watch ended.
+//! watch ended. A watcher's *position* is the revision up to which it has received all events.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl Watcher {
             let sim = Arc::clone(&self.sim);
             let rng = self.rng.child(self.sim.next_number());
             let following = follow(sim, rng, replica, prefix.clone(), Arc::clone(&position));
-            // When the host ends, `position` says where to resume.
+            // Ignore a crash of the replica's host: the next watch resumes from `position`.
             let _ = run_on(&host, following).await;
         }
     }

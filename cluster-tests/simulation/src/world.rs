@@ -31,7 +31,7 @@ use crate::watcher::Watcher;
 
 /// The cluster of all keys.
 pub(crate) const CLUSTER: &str = "sim";
-/// After healing, the control plane must work and converge within this.
+/// After all faults are removed, the control plane must work and its replicas must agree within this time.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
 /// How often to check for a violation.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Virtual seconds under faults at the pace busy. At a slower pace the world runs for a multiple of this.
+    /// Virtual seconds under faults at `Pace::Busy`. At a slower pace the world runs for a multiple of this.
     pub seconds: u64,
     /// Overrides the seed's own pace.
     pub pace: Option<Pace>,

@@ -12,7 +12,8 @@ use clap::ValueEnum;
 use simulation::seeds::kept;
 use simulation::{Fault, Lasting, Options, Pace, drill, mutants, run, simulate};
 
-/// openraft's suite passes on the modelled disk as it does on RocksDB. It includes the case of openraft #1892.
+/// The storage test suite of openraft passes on the simulated disk as it does on RocksDB. It includes the case of
+/// openraft #1892.
 #[test]
 fn openraft_suite_on_the_modelled_disk() {
     assert_eq!(simulation::suite(), Ok(()));
@@ -45,7 +46,7 @@ fn the_same_seed_gives_the_same_trace() {
 const BUSY: (u64, u64) = (2, 20);
 const USUAL: (u64, u64) = (4, 8);
 const QUIET: (u64, u64) = (6, 3);
-/// Virtual seconds under faults at the pace busy.
+/// Virtual seconds under faults at `Pace::Busy`.
 const SECONDS: u64 = 60;
 
 /// The nightly tests together simulate at least a day.
@@ -165,8 +166,8 @@ fn the_page_has_every_rule() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// Fifty leaders die, each after 20 s without a write. Cluster time loses less than 10 ms each time, and the next write
-/// takes a tenth of a leader's lease.
+/// Fifty leaders die, each after 20 s without a write. Cluster time falls behind real time by less than 10 ms each
+/// time, and the next write takes a tenth of a leader's lease.
 #[test]
 fn cluster_time_continues_when_leaders_die() {
     let cost = drill::leaders_die(1, 50, Duration::from_secs(20));

@@ -11,7 +11,8 @@ use super::pairs::Pair;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Case {
     pub what: What,
-    /// The number of concurrent clients. In a case that loses the leader, these are the writers at the other servers.
+    /// The number of concurrent clients. In a case that removes the leader, there is one writer for each server that
+    /// stays up.
     pub clients: usize,
     /// The size of each value.
     pub value_bytes: usize,

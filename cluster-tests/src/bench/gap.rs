@@ -84,8 +84,8 @@ async fn time_to_first_write(lost: Instant, acknowledgements: &mut Acknowledgeme
     tokio::time::timeout(LIMIT, next).await.context("no write was acknowledged after the loss")?
 }
 
-/// Returns the longest time without an acknowledgement during a handover. The first acknowledgement says nothing here,
-/// since a leader that hands over still acknowledges writes at first.
+/// Returns the longest time without an acknowledgement during a handover. The time to the first acknowledgement would
+/// miss the pause, since a leader that hands over still acknowledges writes at first.
 async fn find_longest_pause(lost: Instant, acknowledgements: &mut Acknowledgements) -> Result<Duration> {
     let over = lost + HANDOVER_WINDOW;
     let mut last = lost;

@@ -74,7 +74,7 @@ async fn measure(plan: Plan, side: Side) -> Result<[Vec<f64>; 5]> {
     let milliseconds = async |name: &str| step(name).await?.first().map(|us| us / 1e3).context("no figure");
     let settle = "kubectl delete pods --all; sleep 3";
 
-    // The first Pod pulls the image.
+    // The first Pod is not measured, since it has to pull the image.
     step("pods 1").await?;
     let mut single = Vec::new();
     for _ in 0..plan.repetitions {
@@ -89,13 +89,13 @@ async fn measure(plan: Plan, side: Side) -> Result<[Vec<f64>; 5]> {
     hosts.run(settle).await?;
 
     step(&format!("services {}", plan.services)).await?;
-    // The first change waits for the rules of all Services.
+    // The first change of an endpoint is not measured, since it waits until the node has the rules of all Services.
     step("endpoint two").await?;
     let mut changes = Vec::new();
     for pod in ["one", "two"].iter().cycle().take(plan.repetitions) {
         changes.push(milliseconds(&format!("endpoint {pod}")).await?);
     }
 
-    // A tick is a hundredth of a second.
+    // A tick is a hundredth of a second of CPU time, so ticks per second are percent of a core.
     Ok([single, vec![many], vec![ticks / plan.idle.as_secs_f64()], vec![kib / 1024.0], changes])
 }

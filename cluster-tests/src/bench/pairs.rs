@@ -83,8 +83,8 @@ fn interval(ratios: &[f64]) -> Option<(f64, f64)> {
 mod tests {
     use super::*;
 
-    /// The median of the ratios is not the ratio of the medians. The interval contains it, and one outlier does not
-    /// move it.
+    /// A row's ratio is the median of the pairs' ratios, and not the ratio of two medians. One outlier moves neither
+    /// that ratio nor its confidence interval.
     #[test]
     fn ratios_are_of_pairs() {
         let mut pairs: Vec<Pair> =

@@ -125,7 +125,7 @@ pub fn table(figures: &[Figure]) -> String {
 mod tests {
     use super::*;
 
-    /// A figure above its goal is marked, and one that the other build lacks has no figure there.
+    /// The table marks a value that is above its goal, and shows a dash where the other build has no value.
     #[test]
     fn missed_goals_are_marked() {
         let value = |row: &str, value| Value { row: row.to_owned(), unit: "us", value };

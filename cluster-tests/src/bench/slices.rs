@@ -176,8 +176,8 @@ pub(super) async fn spec(slices: &Slices, load: &Load<'_>, case: &Case, number: 
         warm_ms: millis(WARM),
         measure_ms: millis(slices.length),
         settle_ms: millis(SETTLE),
-        // A single client uses each server in turn. Counting from the leader gives both slices of a pair the same role,
-        // leader or follower.
+        // With a single client, successive slices use each server in turn. Counting from the leader means that both
+        // slices of a pair use a leader, or both a follower.
         first_server: leader + number,
         seed: 0x9e37_79b9 + number as u64,
         pids: load.servers.pids(),
@@ -209,7 +209,7 @@ pub(super) async fn compare(
     let mut discarded = 0;
     let mut failures = Failures::default();
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get) as u64;
-    // Reads do not depend on the disk.
+    // Pairs are only discarded if the load writes, since reads do not depend on the disk's sync time.
     let writes = loads.iter().any(|load| !matches!(load.work, Work::Get(_)));
 
     for number in 0..slices.pairs {

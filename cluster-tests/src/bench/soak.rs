@@ -31,7 +31,8 @@ const IDLE: Duration = Duration::from_secs(15);
 /// A pause after a start or after opening watches.
 const REST: Duration = Duration::from_secs(3);
 
-/// This many times as many watches share a connection as clients do in other measurements.
+/// The number of watches is divided by this before connections are opened for them, so that a connection carries this
+/// many times as many watches as it carries clients in other measurements.
 const WATCHES_SHARE: usize = 10;
 
 const KIB: f64 = 1_024.0;

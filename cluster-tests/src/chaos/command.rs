@@ -263,7 +263,7 @@ async fn run_scenarios(args: &Args, chosen: &[&'static Scenario]) -> Result<u8> 
         chosen.retain(|scenario| scenario.phases.iter().any(Phase::is_lasting));
     }
 
-    // An upgrade scenario that was asked for by name is not removed. Without a previous build its run is void.
+    // Without a previous build, skip the upgrade scenarios, unless one was asked for by name. Its run is then void.
     let mut not_run = Vec::new();
     if previous.is_none() && !args.scenario.iter().any(|name| named(name).is_some_and(Scenario::needs_previous)) {
         not_run.extend(remove_scenarios(&mut chosen, Fault::needs_previous, NO_PREVIOUS));

@@ -22,8 +22,8 @@ const CLAIMS: [(&str, Claim); 2] = [
     ("has contact with a leader", |health| health.status.as_ref().map(|status| status.has_contact)),
 ];
 
-/// Returns the disagreements that have lasted too long. A status may report `impaired` replicas as unavailable even
-/// while they serve, since their faults might leave them unable to lead.
+/// Returns the disagreements that have lasted too long. The `impaired` replicas are under faults that might leave them
+/// unable to lead, so a status may report them as unavailable even while they serve.
 pub(super) fn find_disagreements(record: &Record, impaired: &[u16]) -> Vec<Violation> {
     let mut found = Vec::new();
     for (id, conduct) in record {
@@ -34,8 +34,8 @@ pub(super) fn find_disagreements(record: &Record, impaired: &[u16]) -> Vec<Viola
     found
 }
 
-/// Returns a violation for each replica that served without answering questions about its health. Such a replica would
-/// otherwise never disagree.
+/// Returns a violation for each replica that served without answering questions about its health. Such a replica makes
+/// no claims, so it would pass all other checks.
 pub(super) fn find_silences(record: &Record) -> Vec<Violation> {
     let is_unanswered = |health: &Health| health.is_ready.is_none() || health.status.is_none();
 
@@ -87,7 +87,7 @@ fn judge_status(conduct: &Conduct, record: &Record, impaired: &[u16]) -> Vec<(&'
         }
     };
 
-    // A voter has already been out of service for `RECENT` when it stops counting as serving.
+    // Shorten the limit by `RECENT`, because a voter still counts as serving for that long after its last answer.
     let remaining = AGREES_WITHIN - RECENT;
     judge(
         "healthy means that every voter serves",

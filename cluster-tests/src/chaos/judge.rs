@@ -93,7 +93,8 @@ pub(super) fn lacks_transactions(work: Work, counts: &Counts) -> Option<String> 
         .then(|| format!("no transaction was seen, but {} is about complete transactions in watches", Promise::G4))
 }
 
-/// Returns a reason for a void run if the scenario outlives its join tokens, and no expired token was tried.
+/// Returns a reason for a void run if the scenario lasts longer than its join tokens are valid, and no expired token
+/// was tried.
 pub(super) fn lacks_expired_tokens(scenario: &Scenario, counts: &Counts) -> Option<String> {
     let is_lacking = scenario.outlives_tokens() && counts.outlived == 0;
     is_lacking.then(|| format!("no token was used after its expiry, but {} is about that", Promise::G15))

@@ -1,6 +1,6 @@
-//! Checks that a majority of replicas that can reach each other serves reads and writes through each of its members. No
-//! fault ends before they have done so. Under a fault that lasts, none of their requests may fail once they have had
-//! time to adapt.
+//! Checks that a majority of replicas that can reach each other serves reads and writes through each of its members.
+//! The harness ends no fault before they have done so. Under a long-lasting fault, no request to a member may fail once
+//! the replicas have had time to adapt.
 
 use std::time::{Duration, Instant};
 

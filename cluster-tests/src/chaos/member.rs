@@ -114,7 +114,7 @@ async fn change_config_map(client: &Client) -> Result<Reply> {
 
 fn read_claims(status: &Value) -> StatusClaims {
     StatusClaims {
-        // A replica can know a leader, and say that it cannot serve. Early releases do not report their contact.
+        // Knowing a leader is not enough: the field `contact` must be `held`, or absent, as it is in early releases.
         has_contact: !status["leader"].is_null() && status["contact"].as_str().is_none_or(|contact| contact == "held"),
         leads: status["leader"] == status["id"],
         term: status["term"].as_u64().unwrap_or(0),

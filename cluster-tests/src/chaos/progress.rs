@@ -105,7 +105,7 @@ impl Sampler {
     }
 }
 
-/// Measures the load, and asks the replicas for their term and leader. The highest term counts.
+/// Measures the load, and asks the replicas for their term and leader. The answer with the highest term is used.
 async fn take_sample(clients: &[Client], load: &Load, begun: Instant) -> Sample {
     let asked = clients.iter().map(|client| async {
         let asked = tokio::time::timeout(SAMPLE_INTERVAL, client.get("/api/admin/status")).await;

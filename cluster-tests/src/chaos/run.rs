@@ -173,7 +173,7 @@ struct Run<'a> {
     violations: Vec<Violation>,
     void: Vec<Void>,
     observer: Observer,
-    /// The replicas that did not have to serve under a fault, each with the last time that this was so.
+    /// The replicas that a fault has excused from serving, each with the last time at which it was excused.
     impaired: BTreeMap<u16, Instant>,
     symptoms: Option<Symptoms>,
     /// The time until which each replica may still exit because of a fault that is over.
@@ -235,7 +235,7 @@ pub async fn run(
 
     report.took_ms = run.now_ms();
     if setting.soak.is_some() {
-        // A soak is reported by the faults that took effect.
+        // A soak reports only the kinds of faults that took effect, and the promises that those have tested.
         report.kinds = judge::kinds(&run.faults);
         report.judged.retain(|promise| judge::not_exercised(*promise, &report.counts, &report.kinds).is_none());
     }
@@ -346,8 +346,8 @@ impl Run<'_> {
             }
         }
         if is_stuck && settle::no_copy_is_intact(&cluster) {
-            // Only an operator can restore the state then, so the outage is excused. What was served must still be
-            // right.
+            // Every replica's state is damaged, and only an operator can restore it. So drop the violations that are
+            // about the outage, and keep those about wrong answers.
             found.retain(|violation| violation.promise != Promise::G20);
             self.violations.retain(|violation| ![LOAD_IS_SERVED, EACH_SERVES].contains(&violation.check.as_str()));
             self.void.push(Cause::NoCopyLeft.explain("the state of every replica was damaged"));
@@ -445,8 +445,8 @@ impl Run<'_> {
         judging: &mut Judging,
         found: &mut Vec<Violation>,
     ) -> Result<()> {
-        // A single fault without effect does not make a run with hundreds of faults void, so the reasons of the phases
-        // are collected separately.
+        // Collect the reasons for which single phases prove nothing apart from those of the run. One fault without
+        // effect must not make a run with hundreds of faults void.
         let mut phase_voids = Vec::new();
         while self.begun.elapsed() < soak.lasts && self.violations.is_empty() && found.is_empty() && judging.passed() {
             let phase = soak.next(cluster, &mut self.rng);
@@ -615,7 +615,8 @@ impl Run<'_> {
         let obligation = Obligation::start(cluster, hold, Promise::G20, KEEPS_SERVING)?;
         self.wait(cluster, ms, in_force).await;
 
-        // Pending requests must end first, since the end of the faults would rescue a request that hangs.
+        // Wait for the pending requests before the faults end. Otherwise a request that hangs would succeed after all,
+        // and go unnoticed.
         let end = Instant::now();
         while cluster.ids().into_iter().any(|id| majority.needs(id) && self.observer.awaits_answer(id, end)) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -676,7 +677,7 @@ impl Run<'_> {
         }
     }
 
-    /// Records an error. One with a cause in the harness makes the run void, and any other is a broken promise.
+    /// Records an error. An error with a cause in the harness makes the run void, and any other is a broken promise.
     fn blame(&mut self, what: &str, error: &anyhow::Error) {
         match Blame::of(what, error) {
             Blame::Product(violation) => self.violations.push(violation),

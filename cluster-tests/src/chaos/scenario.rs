@@ -143,22 +143,22 @@ const fn with_five_replicas(mut base: Scenario) -> Scenario {
 /// The time after which a token of one minute has expired, whatever clocks do.
 const TOKENS_END_MS: u64 = 74_000;
 
-/// The duration of an outage. It is longer than a replica may take to report that it cannot serve, and longer than the
-/// node timeout of the bystander Pods, which must not be evicted because of an outage.
+/// The duration of an outage. It is longer than a replica may take to report that it cannot serve. It is also longer
+/// than the node timeout of the cluster in which every run checks that no Pod is evicted.
 const OUTAGE_MS: Range<u64> = 10_000..11_000;
 
 /// The duration of a firewall fault, which is longer than a leader may take to hand over.
 const FIREWALL_MS: Range<u64> = 6_000..6_500;
 
-/// The duration of a lasting fault, which is longer than every timeout of a replica. The longest is that of a stalled
-/// disk: 30 s, and 8 s to stop.
+/// The duration of a lasting fault, which is longer than every timeout of a replica. The longest timeout is for a
+/// stalled disk: a replica waits 30 s, and then takes up to 8 s to stop.
 const LASTING_MS: Range<u64> = 40_000..41_000;
 
 /// The longest round trip that quiltd supports.
 const FAR: Fault = Fault::Links(LinkSet::Peers, LinkFault::Delay { ms: 150, jitter_ms: 0 });
 /// The least bandwidth that quiltd supports.
 const NARROW: Fault = Fault::Links(LinkSet::Peers, LinkFault::Narrow { bytes_per_second: SUPPORTED_BYTES_PER_SECOND });
-/// A wrong MTU on the leader's links. Handshakes, heartbeats and the usual writes still pass.
+/// A wrong MTU on the leader's links, which drops large packets. Handshakes, heartbeats and small writes still pass.
 const WRONG_MTU: Fault = Fault::Links(LinkSet::PeersOf(Target::Leader), LinkFault::PacketsUpTo(4_000));
 const LARGE_WRITE: Fault = Fault::LargeWrite(Target::Follower, 900_000);
 

@@ -26,7 +26,7 @@ const REFUSAL_PAUSE: Duration = Duration::from_millis(10);
 pub struct Settled {
     /// The time until a write was acknowledged.
     pub writes_ms: Option<u64>,
-    /// The part of that time in which the host withheld CPU and disk from the replicas.
+    /// The part of that time in which the replicas were only waiting for the CPU or the disk of an overloaded host.
     pub withheld_ms: u64,
     /// The time until every replica served.
     pub serving_ms: Option<u64>,
@@ -79,7 +79,7 @@ pub(super) async fn recover(cluster: &mut Cluster, limits: Limits, found: &mut V
         Err(why) => add_violation(found, "writes flow again", format!("{why:#}")),
     }
 
-    // A replica that has exited meanwhile is not waited for. The check of the processes reports it.
+    // Do not wait for a replica that has exited meanwhile. The caller checks the processes, and reports that exit.
     let serve = within(limits.equal, cluster, "every replica serves", || async {
         for id in cluster.ids().into_iter().filter(|id| cluster.process(*id).is_ok_and(Process::is_alive)) {
             cluster.check_ready(id).await?;

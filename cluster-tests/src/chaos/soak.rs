@@ -73,7 +73,7 @@ mod tests {
     use crate::chaos::scenario::SCENARIOS;
     use crate::fault::Fault;
 
-    /// A soak uses all scenarios without a special set-up, and is void if most of its faults had no effect.
+    /// A soak uses all scenarios without a special set-up, and is void if over a fifth of its faults had no effect.
     #[test]
     fn a_soak_uses_all_faults() {
         let all: Vec<&Scenario> = SCENARIOS.iter().collect();

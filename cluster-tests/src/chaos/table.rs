@@ -13,7 +13,8 @@ use super::scenario::Scenario;
 pub(super) const HEADER: &str =
     "| lasting fault | what clients see | what the status says | etcd |\n| --- | --- | --- | --- |\n";
 
-/// What was seen under a lasting fault, in words. Times count from the fault's last step.
+/// What was seen under a lasting fault, in words. If several faults began one after the other, times count from the
+/// last.
 #[derive(Debug, Clone, Serialize)]
 pub struct Symptoms {
     /// What clients saw.

@@ -333,7 +333,7 @@ impl Cluster {
         self.update_owner(id);
 
         if self.proxies().plan.removed_data == RemovedData::Removed {
-            // The empty directory stays, since its id must not be reused.
+            // Leave an empty directory, so that `next_id` still counts this id as used.
             fs::remove_dir_all(self.data_dir(id))?;
             fs::create_dir(self.data_dir(id))?;
         }

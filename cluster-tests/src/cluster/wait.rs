@@ -11,8 +11,8 @@ use crate::wait::{LIMIT, until};
 
 /// Behind fault proxies, a replica that does not report its status within this time counts as unavailable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest wait for `/readyz`. On a host that is too slow for the load, every request takes longer than
-/// [`STATUS_TIMEOUT`], however often it is repeated. Callers have their own limits, which account for such a host.
+/// The longest wait for `/readyz`. It is far above [`STATUS_TIMEOUT`], because on an overloaded host every attempt
+/// would exceed that. Callers have their own time limits, which allow for such a host.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Cluster {
@@ -104,7 +104,8 @@ impl Cluster {
         self.admin(id)?.wait_until(&format!("replica {id}: {what}"), "/api/admin/status", is_wanted).await
     }
 
-    /// Waits until all features are active. The feature level, which enables them, only rises while all replicas run.
+    /// Waits until the *feature level*, the replicated number that says which features are enabled, has reached the
+    /// highest that this build supports. It only rises while all replicas run.
     pub async fn wait_for_features(&self) -> Result<()> {
         let is_raised =
             |status: &Value| status["feature_level"]["in_force"] == status["feature_level"]["highest_supported"];

@@ -119,8 +119,8 @@ type Part = BTreeMap<String, String>;
 #[derive(Debug)]
 pub(super) struct Answer {
     code: u16,
-    /// The parts of a success are the values, their owners and the warnings. The parts of a refusal are the fields, the
-    /// words and the warnings.
+    /// The parts of a success are the object's values, its `managedFields` and the warnings. The parts of a refusal are
+    /// the fields that it blames, its wording and the warnings.
     parts: [Part; 3],
     pub message: String,
 }
@@ -169,8 +169,8 @@ impl Answer {
 
             let places: BTreeSet<&String> = left.keys().chain(right.keys()).collect();
             for place in places.into_iter().filter(|place| left.get(*place) != right.get(*place)) {
-                // If the fields differ, a cause that only one answer has, and the number of causes in the message, are
-                // no further difference.
+                // If two refusals blame different fields, that is already a finding. So skip the differences in wording
+                // that follow from it: a cause that only one has, and the message, which lists all causes.
                 let is_in_both = left.contains_key(place) && right.contains_key(place);
                 if class == Class::Wording && self.parts[0] != ours.parts[0] && (!is_in_both || place == "message") {
                     continue;
@@ -239,7 +239,7 @@ fn split_success(mut body: Value) -> (Part, Part) {
     let mut owners = Part::new();
 
     let columns = body["columnDefinitions"].as_array().map_or(&[][..], Vec::as_slice);
-    // The age of an IPAddress is in a cell without a column.
+    // Without a column `Age`, use the cell after the last column, where the table of IPAddresses has the age.
     let age = columns.iter().position(|column| column["name"] == "Age").unwrap_or(columns.len());
     for row in body.get_mut("rows").and_then(Value::as_array_mut).into_iter().flatten() {
         if let Some(cell) = row.pointer_mut(&format!("/cells/{age}")).filter(|cell| AGE.is_match(text(cell))) {
@@ -258,7 +258,7 @@ fn split_refusal(mut body: Value) -> (Part, Part) {
         .map(|cause| ["field", "reason", "message"].map(|key| text(&cause[key])))
         .collect();
     // The causes are sorted, since upstream finds them in the random order of Go's maps. The longest come first, since
-    // they may contain others.
+    // the text of each is replaced in the message below, and may contain that of a shorter one.
     causes.sort_by_key(|cause| (std::cmp::Reverse(cause[0].len() + cause[2].len()), *cause));
     let count = causes.len();
     causes.dedup();
@@ -286,7 +286,7 @@ fn split_refusal(mut body: Value) -> (Part, Part) {
 fn flatten(value: &Value, path: &mut String, values: &mut Part, owners: &mut Part) {
     let length = path.len();
     match value {
-        // The entries are keyed by manager instead of by index, since their order depends on the second of each write.
+        // The entries are keyed by manager instead of by index, since servers sort them by the time of each write.
         Value::Array(entries) if path.ends_with("managedFields") => {
             for entry in entries {
                 let [manager, operation, subresource] =

@@ -22,7 +22,7 @@ const FILE: &str = "recording.txt";
 const ADVICE: &str = "`cargo xtask compare --recorded` shows both answers, and `--record` writes a new recording";
 const FAILURES_SHOWN: usize = 30;
 
-/// Selects the cases of the recording. The time that the tests may take limits their number.
+/// Selects the cases of the recording. They are few, so that the ordinary tests stay fast.
 pub const RECORDED: Selection = Selection { seed: 1, cases: 8, kinds: Vec::new() };
 
 /// Returns the line of the recording for one case. `unwanted` has the case's findings that are not deliberate.

@@ -75,7 +75,7 @@ impl Report {
             for ((class, place), cases) in grouped {
                 list += &format!("{} {place} ({})\n", class.name(), cases.len());
 
-                // Refusals without causes have no place and little in common, so more examples of them are shown.
+                // Show more examples of refusals that blame no field, since unrelated ones end up in the same group.
                 let limit = if place.is_empty() || place == "message" { 10 * CASES_SHOWN } else { CASES_SHOWN };
 
                 // Cases with the same pair of values are shown once.

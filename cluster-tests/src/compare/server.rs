@@ -311,8 +311,8 @@ fn write_certificates(directory: &Path) -> Result<(String, String)> {
         std::fs::write(directory.join(format!("{name}.key")), key.serialize_pem())?;
     }
 
-    // The file of the service accounts' key has both halves, since upstream cannot derive the public key from this form
-    // of the private key.
+    // The file has both the private and the public key for the service accounts' tokens, since upstream cannot derive
+    // the public key from this form of the private key.
     let accounts = KeyPair::generate()?;
     std::fs::write(directory.join("accounts.key"), accounts.serialize_pem() + &accounts.public_key_pem())?;
 

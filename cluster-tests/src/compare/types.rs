@@ -45,7 +45,7 @@ pub(super) struct Types {
     kinds: BTreeMap<(String, String), Kind>,
     /// The fields of each struct type.
     structs: BTreeMap<String, Vec<Field>>,
-    /// Maps each type that has a JSON form of its own to the type that usually stands in its place.
+    /// Maps each type with a custom JSON encoding to the plain type, such as a scalar, that it usually has in JSON.
     aliases: BTreeMap<String, String>,
 }
 

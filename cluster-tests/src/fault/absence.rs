@@ -53,7 +53,7 @@ impl Absence {
         cluster.restart(self.id)?;
         purge?;
 
-        // A replica that lacks purged entries can only get them with a snapshot.
+        // Wait until the follower has applied purged entries. That proves that it got a snapshot.
         let obligation = Obligation::start(cluster, TIMEOUT, Promise::G20, "a replica that was away is brought up")?;
         obligation
             .until(|| async {

@@ -30,7 +30,7 @@ impl Backups {
             for client in clients.iter().cycle() {
                 match read_backup(client).await {
                     Ok(()) => drop(counted.fetch_add(1, Ordering::Relaxed)),
-                    // A replica without a leader cannot make a backup.
+                    // Errors are expected, since a replica without a leader cannot make a backup. Try the next replica.
                     Err(_) => tokio::time::sleep(std::time::Duration::from_millis(50)).await,
                 }
             }

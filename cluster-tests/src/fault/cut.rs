@@ -61,8 +61,8 @@ struct CutLink {
     before: Passed,
 }
 
-/// The number of Raft terms that may pass in the shortest partition. Each second allows one more, which is far less
-/// than a livelock of elections needs.
+/// By how much the Raft term may rise in the shortest partition. Each second of the partition allows one more, which is
+/// far less than a livelock of elections would cause.
 const TERMS_ALLOWED: u64 = 4;
 
 impl Cut {
@@ -202,8 +202,8 @@ pub(super) async fn term(cluster: &Cluster) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// A partition around one replica leaves the others unaffected. One between two replicas leaves no certain
-    /// majority. One-way partitions count as well.
+    /// If one replica is cut off, the others are the unaffected majority. If only the link between two replicas is cut,
+    /// there are two possible majorities, and neither is returned. A link counts as cut even if only one direction is.
     #[test]
     fn the_connected_majority_is_unaffected() {
         assert_eq!(find_only_majority(&[1, 2, 3], &[(1, 2), (2, 1), (3, 2)]), [1, 3]);

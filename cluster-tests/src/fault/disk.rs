@@ -21,8 +21,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest wait for the syncs that a fault needs. A replica under load syncs often enough within this time.
 const SYNC_WAIT: Duration = Duration::from_secs(5);
 
-/// The number of false syncs to wait for on each replica. By then, writes that no real sync covers have been
-/// acknowledged.
+/// For `LyingSync`, the number of skipped syncs to wait for on each replica. By then, the replica has acknowledged
+/// writes that are not on its disk.
 const FALSE_SYNCS: u64 = 10;
 
 /// The number of elections that a slow disk may cause.

@@ -130,7 +130,8 @@ impl Rot {
             // A graceful stop writes the state into tables.
             super::stop(cluster, *id).await?;
             if files == Files::Log && cluster.running().len() >= majority {
-                // From now on an intact replica has stored everything that is acknowledged.
+                // Write after each stop, so that the replicas which stay intact have a write that the stopped one
+                // lacks. The recovery must keep that write.
                 witness.write(cluster).await?;
             }
         }
@@ -153,7 +154,7 @@ impl Rot {
                             temporary.push(byte);
                         }
                     }
-                    // A running replica compacts its files and deletes the old ones.
+                    // A missing file is no error for a running replica, which deletes old files when it compacts.
                     Err(error) => ensure!(when == When::Running && !path.exists(), error),
                 }
             }
@@ -216,7 +217,7 @@ async fn wait_until_repaired(cluster: &mut Cluster, id: u16, mut proof: Proof) -
     let mut output = None;
     loop {
         if let Some(words) = reap_if_ended(cluster, id)? {
-            // A service manager would restart it, and the start repairs what is damaged.
+            // Restart the replica, as a service manager would. It repairs the damage when it starts.
             cluster.restart(id)?;
             output = Some(words);
         }

@@ -173,8 +173,8 @@ impl Shim {
         self.set(Word::SpaceLeft, bytes)
     }
 
-    /// Makes the replica measure no free space, while its writes still succeed. A disk behaves so when only its reserve
-    /// is left.
+    /// Makes the replica measure no free space, while its writes still succeed, as on a file system that has only its
+    /// reserved blocks left.
     pub fn use_up_reserve(&self) -> Result<()> {
         self.set(Word::LooksFull, 1)
     }

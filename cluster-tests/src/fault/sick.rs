@@ -68,7 +68,7 @@ impl Sick {
     pub(super) async fn end(self, cluster: &Cluster) -> Result<Proof> {
         let Self { id, ms, since, term, delayed_before, handovers_before, canary, probe, handover } = self;
 
-        // If the fault was short, the leader may still hand over in time.
+        // Keep the disk slow until the handover, since a short fault may end before the leader's time for it is up.
         let handover = tokio::time::timeout(HANDOVER_WAIT_MAX.saturating_sub(since.elapsed()), handover).await;
         let lasted = since.elapsed();
         let after = cut::term(cluster).await;

@@ -34,7 +34,7 @@ pub struct Collection {
 /// Who changes the objects of a collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Writers {
-    /// Only the clients of this history write. A change that none of them made is a phantom.
+    /// Only the clients of this history write. A change that none of them made is a violation.
     Ours,
     /// Controllers write too. They may change everything but the values that clients wrote.
     Shared,
@@ -84,7 +84,7 @@ pub enum Facts {
         terminating: bool,
         /// The uid of its controller.
         owner: Option<String>,
-        /// The uid of the Pod that it replaces. Only one of the two counts.
+        /// The uid of the Pod that it replaces. If both are on one node, only one counts against the node's capacity.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replaces: Option<String>,
     },

@@ -36,7 +36,8 @@ impl Disabling<'_> {
             ended.with_context(|| format!("{request} goes on although its tenant is disabled"))?;
         }
 
-        // On a slow host, some uploads reach their time limit just before their tenant is disabled.
+        // Tolerate that half of the uploads time out, since on a slow host some do just before their tenant is
+        // disabled.
         let ended = timeout(LIMIT, uploads.wait_for_end()).await.context("uploads of disabled tenants go on")?;
         let timed_out = ended.iter().filter(|(_, status)| *status == Some(StatusCode::REQUEST_TIMEOUT)).count();
         ensure!(2 * timed_out <= ended.len(), "{timed_out} uploads of disabled tenants lasted until their time limit");
@@ -49,7 +50,8 @@ impl Disabling<'_> {
         let mut streams = Vec::new();
         for offender in self.offenders {
             for case in cases.iter().filter(|case| case.endless) {
-                // Unread responses on one connection would block its other requests.
+                // Use HTTP/1.1 with a connection for each request, since unread responses would block the other
+                // requests of a shared connection.
                 let mut caller = offender.caller.clone();
                 caller.client = caller.http1.clone();
                 let open = || async { Ok(caller.build_request(case)?.send().await?.error_for_status()?) };

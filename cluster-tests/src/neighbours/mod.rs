@@ -81,7 +81,7 @@ impl Plan {
         address_space_mib: 2 * RESIDENT_MIB_MAX,
     };
 
-    /// Returns the costly items that fall to the offender with this index.
+    /// Returns the share of `items`, which are huge requests or histories, that the offender with this index sends.
     fn select_items<'a, T>(&self, items: &'a [T], offender: usize) -> Vec<&'a T> {
         let own = items.iter().enumerate().filter(|(index, _)| (index + offender) % OFFENDERS < self.senders);
         own.map(|(_, item)| item).collect()

@@ -42,7 +42,7 @@ impl Operator {
         Ok(sample.with_context(|| format!("there is no {metric} of the pool '{pool}'"))?.value as usize)
     }
 
-    /// Returns a line for each pool of which one of these tenants holds a part.
+    /// Returns a line for each pool that one of these tenants currently uses, with the amount.
     pub(super) async fn list_holdings(&self, tenants: &[String]) -> Result<Vec<String>> {
         let mut held = self.read_samples("quiltd_pool_held").await?;
         held.retain(|sample| sample.value > 0.0 && tenants.contains(&sample.tenant));

@@ -113,8 +113,8 @@ impl<'a> NeighboursRun<'a> {
         let mut beside = vec![self.run_phase("large-writes", try_join_all(writes)).await?];
         beside.extend(self.use_routes(&offenders).await?);
 
-        // The cases must still get their expected answers. If a request had destroyed the ids or credentials that other
-        // cases use, those cases would have put no load on the replica.
+        // Check that the cases still get their expected answers. If a request had destroyed the ids or credentials that
+        // other cases use, those cases would have put no load on the replica.
         let checks = offenders.iter().enumerate();
         let checks =
             checks.map(|(index, offender)| check_answers(&offender.caller, plan.select_items(&table.cases, index)));

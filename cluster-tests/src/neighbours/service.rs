@@ -36,7 +36,8 @@ impl Service {
             usage::cap_memory(pid, run.address_space_mib << 20)?;
         }
 
-        // Requests are queued as usual, but no rate limit keeps the offenders from reaching the handlers.
+        // Turn the request limits on, so that requests are queued as usual, but raise the rates so far that the
+        // offenders still reach the handlers.
         let admin = cluster.admin(cluster.leader().await?)?;
         let limits = json!({"enabled": true, "controllers": u32::MAX, "nodes": u32::MAX});
         admin.patch("/api/admin/limits", &limits).await?.expect(200)?;

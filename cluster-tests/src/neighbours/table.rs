@@ -91,7 +91,7 @@ pub(super) struct Case {
     pub(super) huge: Vec<String>,
     /// How many slow requests each offender keeps open. The default is one.
     pub(super) copies: Option<usize>,
-    /// The length that a slow upload announces, if the route takes more than others.
+    /// The `Content-Length` of a slow upload, if this route accepts larger bodies than the other routes.
     pub(super) announce: Option<usize>,
 }
 

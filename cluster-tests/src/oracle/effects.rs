@@ -174,7 +174,8 @@ fn check_lost_writes(history: &History, replay: &Replay, writers: &[&Operation],
             continue;
         }
 
-        // The write's revision is unknown, so its absence is a loss only if watches have continued after it.
+        // The write's revision is unknown, so the watches may not have reached it yet. Report it as lost only if they
+        // have reached the revision of a list that began after the write was answered.
         if operation.returned < replay.known_until(history, object.collection) {
             let explanation = format!(
                 "operation {} ({}) was acknowledged with \"{}\", which no watch and no list has ever shown",

@@ -573,7 +573,7 @@ fn falsify_requests(run: &mut Run, defect: Defect, rng: &mut Rng) -> Option<()> 
         }
 
         Defect::ListShowsOlder => {
-            // The first item of a list is the version before an acknowledged one.
+            // Replace the first item of a list, which an acknowledged write made, with the version before that write.
             let older = |list: &Operation| {
                 let Outcome::Items { items, .. } = &list.outcome else { return None };
                 if list.id <= 10 {
@@ -651,7 +651,8 @@ fn falsify_requests(run: &mut Run, defect: Defect, rng: &mut Rng) -> Option<()> 
             });
             let one = pick(rng, &candidates)?;
             let two = pick(rng, &candidates)?;
-            // Two versions of one object with the same value could pass for one effect.
+            // Give up if both writes are to the same object, since two of its versions with the same value could pass
+            // for a single write.
             if history.operations[one].request.object() == history.operations[two].request.object() {
                 return None;
             }

@@ -5,9 +5,9 @@
 //! which it was correct. The *floor* of a request is the latest place of any request that was answered before it began.
 //!
 //! The algorithm is greedy. It takes the requests in the order in which they began, and gives each the first possible
-//! place that is not below its floor. That is always the best choice, since it leaves the most to later requests. If a
-//! request has no place left, the history is not linearizable. Only answers to clients raise the floor, and not the
-//! events of watches (see etcd's issue 19998).
+//! place that is not below its floor. That is always the best choice, since it keeps the floors of later requests low.
+//! If a request has no place left, the history is not linearizable. Only answers to clients raise the floor, and not
+//! the events of watches (see etcd's issue 19998).
 //!
 //! The *replay* is the sequence of all changes, reconstructed from a first list and from the watches that follow it.
 
@@ -76,7 +76,8 @@ pub(super) fn check(history: &History, replay: &Replay, bug: OracleBug, findings
         if !matches!(operation.outcome, Outcome::Unknown { .. }) {
             all.answered(operation, taken);
             answers.push((operation.returned, Floor { revision: taken, by: operation.id }));
-            // A write may be answered before its replica has applied it.
+            // Only reads raise the replica's own floor, since a write may be answered before its replica has applied
+            // it.
             if !operation.request.writes() {
                 own.answered(operation, taken);
             }
@@ -202,7 +203,7 @@ struct Ceilings {
 impl Ceilings {
     fn from_history(history: &History) -> Self {
         let writes = history.operations.iter().filter(|operation| operation.request.writes());
-        // An attempt with the same idempotency key as an earlier one may return what that attempt has created.
+        // Leave out creates with an idempotency key, since a retry may return what an earlier attempt has created.
         let writes = writes.filter(|operation| !matches!(operation.request, Request::Create { key: Some(_), .. }));
         let made = writes.filter_map(|operation| match &operation.outcome {
             Outcome::Object(seen) if seen.revision > 0 => {
@@ -284,7 +285,7 @@ pub(super) fn describe(operation: &Operation) -> String {
 /// and `own` from the reads through the request's own replica.
 fn find_lowest_place(request: &Request, floor: Floor, own: Floor) -> Option<Floor> {
     let freshness = match request {
-        // A later page has the revision of the first one.
+        // A later page has the revision of the first page, so it may be older than its floor.
         Request::List { page: Page::After(_), .. } => return None,
         Request::Get { freshness, .. } | Request::List { freshness, .. } => *freshness,
         Request::IssueToken { .. } | Request::Join { .. } => return None,
@@ -354,7 +355,8 @@ impl Deletions {
                     continue;
                 }
 
-                // A deletion after the last watched revision cannot be judged. An earlier one is missing.
+                // No watch shows the deletion. That is a violation only if the watches are known to have passed the
+                // time of the answer.
                 let watched_until = *known_until
                     .entry(object.collection)
                     .or_insert_with(|| replay.known_until(history, object.collection));
@@ -399,7 +401,8 @@ fn find_places(replay: &Replay, operation: &Operation, deletions: &Deletions, fi
             let timeline = replay.timeline(object.collection);
             if seen.revision > 0 {
                 let span = timeline.span(&object.name, seen.revision);
-                // A version from before the replay is checked by the change that replaced it, which ends its span.
+                // A version from before the replay's first list has no known range of revisions if that list does not
+                // show it. Such a read is not checked.
                 return span.map_or(Places::Anywhere, |span| Places::Within(vec![span]));
             }
             find_places_with_value(timeline, &object.name, |value| value == seen.value)

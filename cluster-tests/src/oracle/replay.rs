@@ -462,7 +462,8 @@ fn add_read_versions(
         for seen in seen.iter().filter(|seen| seen.revision > timeline.base) {
             match timeline.at(&seen.name, seen.revision) {
                 Some(known) if known.revision == seen.revision && known.life == Life::There => {
-                    // A version that is only known from an answer may have another form.
+                    // Compare fingerprints only if a watch showed the version, since the answer to a write may have the
+                    // object in another form.
                     if known.watched && known.print != seen.print {
                         let explanation = format!(
                             "operation {} through replica {} shows {} at revision {} with another content than watches do \

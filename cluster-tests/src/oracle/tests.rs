@@ -212,8 +212,8 @@ fn a_retry_after_an_unknown_outcome_may_find_its_own_work() {
     assert!(check(&without).found.contains_key("Refusal"), "nothing was there");
 }
 
-/// A compare-and-set that lost against a deletion may be refused with 409 although the object does not exist, even long
-/// before it is created again. The refusal is wrong if the expected version was still there.
+/// An update with an expected revision that races with a deletion may be refused with 409 although the object no longer
+/// exists, even long before the object is created again. The refusal is wrong if it came before the deletion began.
 #[test]
 fn a_lost_race_against_a_deletion_may_be_a_conflict() {
     let builder = |until: Micros| {
@@ -252,8 +252,9 @@ fn watches_do_not_order_requests() {
     assert_passes(&builder.history);
 }
 
-/// A compare-and-set that lost against a deletion may be refused with 409, but not one whose expected version was there
-/// all the time. That violation does not make later requests wrong.
+/// An update with an expected revision may be refused with 409 if a deletion came first, but not if the object had that
+/// revision during the whole request. Such a refusal is one violation, and the oracle does not blame the later
+/// requests.
 #[test]
 fn a_lost_compare_is_refused_and_a_won_one_is_not() {
     let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);
@@ -324,7 +325,8 @@ fn a_late_effect_is_one_effect() {
     assert!(check(&builder.history).found.contains_key("OneEffect"));
 }
 
-/// An acknowledged deletion that no watch shows is a loss if a later list is within the watched revisions.
+/// A DELETE is acknowledged, but the watch shows no deletion. The watch could merely be lagging, so the oracle needs
+/// proof: a list that began after the DELETE has a revision that the watch has reached. It then reports a lost write.
 #[test]
 fn a_lost_deletion_is_detected() {
     let mut builder = HistoryBuilder::new(MAPS, Writers::Ours);
@@ -363,7 +365,8 @@ fn attempts_with_one_key_are_one_request() {
     assert!(check(&builder.history).found.contains_key("OneEffect"));
 }
 
-/// A watch that starts within a transaction gets the rest of it.
+/// A watch may resume at a revision between two changes of one transaction. It then shows only the remaining changes,
+/// and the oracle accepts that.
 #[test]
 fn a_watch_may_begin_inside_a_transaction() {
     let run = (0..200).map(|seed| model::run(seed, 80)).find(|run| {
@@ -378,8 +381,8 @@ fn a_watch_may_begin_inside_a_transaction() {
     assert_passes(&run.expect("some watch resumes inside a transaction").history);
 }
 
-/// A token with two uses admits two of three nodes and refuses the third. It is wrong to admit three, or to refuse one
-/// while there are uses left.
+/// A join token with two uses lets two of three nodes join and refuses the third. It is wrong to let three join, or to
+/// refuse a node while the token has uses left.
 #[test]
 fn tokens_admit_as_many_as_they_say() {
     let mut builder = HistoryBuilder::new("/clusters/c/api/v1/nodes", Writers::Shared);
@@ -413,9 +416,10 @@ fn tokens_admit_as_many_as_they_say() {
     assert!(check(&builder.history).found.contains_key("Token"), "three admitted");
 }
 
-/// A token of sixty seconds admits nodes in that time, and refuses them afterwards. It is wrong to admit a node after
-/// the expiry or to refuse one long before it, whatever clocks do. Near the expiry, since a clock may be 10 % too fast
-/// or too slow, both answers are correct. While the control plane acknowledges no writes, its clock may stand still.
+/// A join token with a lifetime of sixty seconds lets nodes join in that time, and refuses them afterwards. It is wrong
+/// to let a node join well after the expiry or to refuse one long before it. Near the expiry both answers are correct,
+/// since a clock may be 10 % too fast or too slow. While the control plane acknowledges no writes, its clock may stand
+/// still, which delays the expiry.
 #[test]
 fn tokens_expire_on_time() {
     const SECOND: Micros = 1_000_000;
@@ -557,8 +561,9 @@ fn a_bind_is_one_transaction() {
     assert!(verdict.found.contains_key("Bookmarkable"), "{verdict}");
 }
 
-/// A Deployment of two with a surge of one may have three Pods, but not four. Pods from before it was scaled down are
-/// correct, but no more than those. A ReplicaSet of two has two Pods, but not three.
+/// With two replicas and a surge of one, a Deployment's ReplicaSets may together ask for three Pods, but not for four.
+/// Right after a scale-down the old, higher limit still applies. A ReplicaSet with two replicas may have two Pods, but
+/// not three.
 #[test]
 fn deployments_stay_within_desired_and_surge() {
     let set = |replicas| Facts::ReplicaSet { owner: Some("roll".into()), replicas };
@@ -620,8 +625,9 @@ fn a_violation_names_what_it_is_about() {
     assert!(named > 3);
 }
 
-/// A write whose answer has no revision, and that began before the first list, may be older than that list, so it is
-/// not lost. One that began after the list and is never shown is lost.
+/// If the answer to a write has no revision, and the write began before the first list, later writes may have replaced
+/// it before that list. So the oracle does not report it as lost. A write that began after the list, and that no watch
+/// shows, is lost.
 #[test]
 fn a_write_from_before_the_first_list_is_not_lost() {
     let unknown = |name: &str, value: &str| Outcome::Object(Seen { revision: 0, ..shown(name, 1, value) });
@@ -642,8 +648,8 @@ fn a_write_from_before_the_first_list_is_not_lost() {
     assert_eq!(verdict.found.get("Acknowledged"), Some(&1), "{verdict}");
 }
 
-/// A request that began before the first list may have found an object, or a version of it, that was gone by then. One
-/// that began after the list cannot.
+/// A request that began before the first list may have found an object, or a version of it, that was gone by the time
+/// of that list. The same answer is a violation if the request began after the list.
 #[test]
 fn a_request_from_before_the_first_list_may_have_found_what_it_lacks() {
     let builder = |when: (Micros, Micros)| {

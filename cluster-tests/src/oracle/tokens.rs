@@ -18,10 +18,10 @@ const SECOND_MILLIS_MIN: u64 = 865;
 const SECOND_MILLIS_MAX: u64 = 1_112;
 /// The largest difference between the replicas' estimates of cluster time.
 const CLOCK_SKEW_MAX: Micros = 5_000_000;
-/// Cluster time may stand still while nothing is acknowledged for longer than this, since a new leader continues from
-/// the last entry.
+/// If no write is acknowledged for longer than this, there may have been no leader. Cluster time may then have stood
+/// still, since a new leader continues from the time of the last log entry.
 const SILENCE_MIN: Micros = 500_000;
-/// The age from which a token counts as used during its lifetime.
+/// How old a token must be for a join to test that the token does not expire too early.
 const AGED: Micros = 1_000_000;
 
 /// The earliest and the latest time at which a token expires.

@@ -47,7 +47,7 @@ pub(super) async fn carry(
     down: &Arc<Link>,
     mut rng: Rng,
 ) {
-    // The link alone determines the latency.
+    // Turn off Nagle's algorithm, so that only the link's settings add latency.
     let _not_connected = dialled.set_nodelay(true);
     let _not_connected = answered.set_nodelay(true);
     let jitter_up = Rng::new(rng.draw());

@@ -14,7 +14,8 @@ pub(super) fn check(connections: &[Observed<'_>], findings: &mut Findings) {
         let from = observed.from.unwrap_or(0);
         for delivered in &observed.changes {
             let revision = delivered.seen.revision;
-            // An event of an earlier connection is no duplicate if the client chose to start before it.
+            // An event that an earlier connection delivered is no duplicate if the client resumed from before that
+            // event.
             let repeats_earlier_connection = revision <= from && before.contains(&revision);
             let is_new = own.insert(revision);
             if !is_new || repeats_earlier_connection {

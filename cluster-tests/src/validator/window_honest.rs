@@ -65,7 +65,7 @@ pub(super) fn check_lists(history: &History, findings: &mut Findings) {
         });
         let expired = match snapshot {
             Some(revision) => history.is_of_an_epoch_before(revision, operation.returned),
-            // The first page was returned in the previous epoch.
+            // The first page is not in this part of the history. So it belongs to an older epoch, if there was one.
             None => !history.epochs.is_empty(),
         };
         if expired {
@@ -91,7 +91,7 @@ fn find_first_page(history: &History, mut page: u64) -> Option<&Operation> {
     loop {
         let operation = history.operation(page)?;
         match operation.request {
-            // A page always follows an earlier request.
+            // The guard prevents a cycle: the request for the previous page must have a lower id.
             Request::List { page: Page::After(before), .. } if before < page => page = before,
             _ => return Some(operation),
         }

@@ -26,8 +26,8 @@ pub struct Latency {
 }
 
 impl Latency {
-    /// Whether steps queue up behind each other. A replica that hangs does not cause this, since its steps do not end
-    /// and so do not raise the median.
+    /// Whether steps queue up because the host is too slow for the load. A replica that hangs does not cause this,
+    /// since its steps do not end and so do not raise the median.
     pub(super) fn is_overloaded(&self) -> bool {
         self.p50 > OVERLOADED_LATENCY && self.under_way >= OVERLOADED_STEPS
     }

@@ -170,7 +170,7 @@ impl Shared {
             .await
             .context("the namespace of a load")?;
 
-        // Every stage has ConfigMaps as its first collection, so that there is something to wait for at its end.
+        // Every stage watches ConfigMaps, whatever the mix. Its end writes some, and waits until the watches show them.
         kubernetes::watch(&stage, &self.sessions, &mut rng);
 
         let kinds: Vec<Kind> = self.mix.parts.iter().map(|(kind, _)| *kind).collect();

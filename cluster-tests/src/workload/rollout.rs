@@ -31,7 +31,8 @@ pub(super) fn watch(stage: &Stage, sessions: &[Session], rng: &mut Rng) {
     let mut add = |path: &str, shape| stage.collection(sessions, path, shape, Writers::Shared, &As::Admin, rng);
     let deployments = add(&deployments, Shape::Deployment);
     add(&sets, Shape::ReplicaSet);
-    // All stages share the Nodes, so the Pods of every namespace count against their capacity.
+    // Watch the Pods of all namespaces, since the Pods of other stages use the same Nodes and count against their
+    // capacity.
     add("/api/v1/pods", Shape::Pod);
     add("/api/v1/nodes", Shape::Node);
     stage.learn(COLLECTION, deployments.to_string());

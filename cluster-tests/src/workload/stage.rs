@@ -320,8 +320,8 @@ async fn wait_for_watches(watches: &[RunningWatch], lists: &BTreeMap<u16, FinalL
         }
     }
 
-    // The oracle checks a list only within the watched revisions. So one watch of each collection must reach the
-    // revision of the list itself, which a bookmark takes it to.
+    // The oracle can check a list only if a watch has reached the list's revision. So wait until one unfiltered watch
+    // of each collection has. If no event has that revision, the watch gets there with its next bookmark.
     let is_covered = |collection: u16, list: &FinalList| {
         let mut unfiltered =
             watches.iter().filter(|running| running.plan.collection == collection && running.plan.selector.is_none());

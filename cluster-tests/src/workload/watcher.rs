@@ -137,7 +137,7 @@ impl Watcher {
 
             start = match self.connect(replica_index, from).await {
                 Resumption::Expired => None,
-                // A client that wants the initial events wants them each time.
+                // A client that asks for initial events does not resume, but asks for them on every connection.
                 Resumption::At(_) if self.plan.initial => None,
                 Resumption::At(position) => Some(self.go_back(position)),
             };

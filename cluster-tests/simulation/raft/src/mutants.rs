@@ -68,7 +68,8 @@ pub const MUTANTS: &[Mutant] = &[
          }",
     ),
     // Consensus.
-    // A peer that has acknowledged one append is credited with all that were sent to it, which is what openraft #1802 led to.
+    // Once a peer acknowledges one append, the leader counts all appends sent to that peer as acknowledged, as happened
+    // with openraft #1802.
     mutant(
         "commit on less than a quorum",
         "rpc/credit.rs",
@@ -78,7 +79,7 @@ pub const MUTANTS: &[Mutant] = &[
              (answer, _) => answer,
          }))",
     ),
-    // A replica starts on a state that neither its log nor a snapshot reaches.
+    // A replica starts although its state machine has applied entries that neither its log nor a snapshot covers.
     mutant("state ahead of its log without a snapshot", "repair/rebuild.rs", "covered >= needed", "true"),
     // Availability.
     mutant(
@@ -93,7 +94,8 @@ pub const MUTANTS: &[Mutant] = &[
         "self.data_dials.has_failed(&self.link)",
         "false",
     ),
-    // With the two bugs above, the leader would still step down, a few seconds later, because its followers make no progress.
+    // The two bugs above also disable this second way to step down. Otherwise it would hide them: the leader would
+    // still step down a few seconds later, because its followers make no progress.
     mutant("leader that nobody can dial stays", "health/progress.rs", STEP_DOWN, "false"),
     mutant("failed dial of the data connection ignored", "health/progress.rs", STEP_DOWN, "false"),
     mutant("joiner with a full disk promoted", "leader/membership.rs", "report.room > Some(Room::Enough)", "false"),
@@ -139,7 +141,7 @@ pub const MUTANTS: &[Mutant] = &[
         APPLY_INPUT,
         "crate::switch::random_id_in_apply(codec::input(&entry)?)",
     ),
-    // Entries are stamped with the leader's wall clock as it is.
+    // Entries are stamped with the leader's raw wall clock, which may jump.
     mutant("lease expired by a wall clock", "state/clock.rs", "state.lead(now, wall)", "return (wall, wall)"),
     mutant(
         "request sent again with another id",

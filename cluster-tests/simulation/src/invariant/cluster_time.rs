@@ -39,7 +39,7 @@ pub(super) struct ClusterTime {
 }
 
 impl ClusterTime {
-    /// Checks that cluster time does not jump. Time that passed too slowly before does not excuse a large jump.
+    /// Checks that cluster time does not jump ahead. Having lagged behind real time earlier does not excuse a jump.
     fn check_step(&mut self, mark: &Mark) -> Result<(), String> {
         let Some(stamped_ms) = self.stamped_ms.get(&(mark.index, mark.term)).copied() else { return Ok(()) };
         self.stamped_ms = self.stamped_ms.split_off(&(mark.index, mark.term));
@@ -118,8 +118,8 @@ impl Invariant for ClusterTime {
             }
             Observation::Booted { replica, .. } => {
                 self.known.remove(replica);
-                // The replica may now receive entries that it had stamped itself and lost. They must not count as new
-                // stamps.
+                // A restarted replica no longer counts as a leader. It may now receive entries of its old term that it
+                // had stamped itself and lost, and those must not be checked as newly stamped.
                 self.leaders.retain(|_, leader| leader != replica);
             }
             Observation::Applied { replica, mark, .. } | Observation::Installed { replica, mark } => {

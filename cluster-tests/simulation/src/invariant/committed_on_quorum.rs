@@ -43,7 +43,7 @@ impl Invariant for CommittedOnQuorum {
         // one. So a majority of one set of voters is enough.
         let majority = |set: &Vec<u64>| set.iter().filter(|voter| holds(voter)).count() > set.len() / 2;
 
-        // A membership counts as soon as it is in the log, and commits the entries before it.
+        // A later membership takes effect as soon as it is in a log, so its majorities may have committed this entry.
         let mut later = self.proposed.range((mark.index + 1, 0)..).filter(|((_, term), _)| *term >= mark.term);
         let is_committed_later = later.any(|(_, sets)| sets.iter().all(majority));
         if voters.is_empty() || voters.iter().any(majority) || is_committed_later {

@@ -51,8 +51,8 @@ fn check_delivery(facts: &Facts, prefix: &[u8], from: u64, events: &[Arc<Event>]
         return Err(format!("everything up to {upto} is reported as delivered, but {changed:?} at {revision} was not"));
     }
 
-    // A delivery ends at the end of a transaction. But a client may have started to watch from a revision inside a
-    // transaction, and a delivery without progress leaves it there.
+    // A delivery must end at the end of a transaction. A delivery without progress is exempt, since a client may have
+    // started to watch from a revision inside a transaction.
     if upto > from && !facts.history.is_boundary(upto) {
         return Err(format!("a delivery ends at {upto}, within a transaction"));
     }

@@ -46,7 +46,7 @@ pub(super) fn client(servers: &Servers, number: usize) -> Result<Client> {
     cluster.admin(*ids.get(number % ids.len().max(1)).context("a replica")?)
 }
 
-/// Waits until the collection at `path` exists.
+/// Waits until the server serves the collection at `path`.
 pub(super) async fn served(client: &Client, path: &str) -> Result<()> {
     let began = Instant::now();
     while began.elapsed() < LIMIT {

@@ -25,7 +25,7 @@ use crate::client::Client;
 
 /// The most pairs of slices, in case the schemas take long.
 const PAIRS_MAX: usize = 100;
-/// The pause after a slice. The hostile client's requests may run this long after it has gone.
+/// The pause after a slice. The server may work on the hostile client's requests for this long after that client stops.
 const REST: Duration = Duration::from_secs(1);
 /// The number of objects that the hostile client creates of each kind.
 const OBJECTS_PER_KIND: usize = 3;
@@ -229,7 +229,7 @@ fn unique(items: usize) -> (Value, Value) {
     (json!({"type": "object", "properties": {"set": set}}), json!({"set": value}))
 }
 
-/// A long list of values, each one of many.
+/// A long list whose items must each be found in a large `enum`.
 fn choices(count: usize) -> (Value, Value) {
     let choices: Vec<String> = (0..count).map(|n| format!("choice{n}")).collect();
     let last = choices.last().cloned().unwrap_or_default();

@@ -71,7 +71,7 @@ pub(super) async fn list(slices: &Slices, servers: &Servers, objects: u64, case:
     let mut first = Vec::new();
     let mut whole = Vec::new();
     for _ in 0..ROUNDS {
-        // An empty list takes the same path through the code, and shows the fixed cost.
+        // An empty list takes the same path through the code, and shows the cost that does not depend on the objects.
         let empty = read_timed(&mut client, "/api/v1/namespaces/empty/configmaps").await?;
 
         usage::forget_peak(pid)?;

@@ -14,9 +14,9 @@ use super::sample::Sample;
 /// The fewest samples for a verdict. With fewer, a quarter would have only one.
 pub const SAMPLES_MIN: usize = 8;
 
-/// Caches with a fixed limit, some of which take longer than a run to fill. They may grow, but only up to twice that
-/// limit in MiB: a flush or a large entry exceeds it for a moment. Indexes are not among them, because they must follow
-/// the objects.
+/// Caches, each with its fixed limit in MiB. Some take longer than a run to fill, so their growth is no leak, up to
+/// twice the limit: a flush or a large entry exceeds the limit for a moment. Indexes are not listed, because their size
+/// must stay level when the number of objects does.
 const BOUNDED_CACHES: [(&str, f64); 8] = [
     ("block_cache", 40.0),
     ("definition_cache", 64.0),
@@ -46,7 +46,7 @@ struct Quantity {
 }
 
 const QUANTITIES: [Quantity; 6] = [
-    // A request that is repeated can leave a cluster behind, which has about 200 objects.
+    // If the workload retries the creation of a cluster, an extra cluster with about 200 objects can be left behind.
     Quantity { name: "objects", read: |sample| sample.objects, level: Quartile::Lower, allowed_growth: 500.0 },
     Quantity {
         name: "allocated MiB without caches",
@@ -54,7 +54,7 @@ const QUANTITIES: [Quantity; 6] = [
         level: Quartile::Lower,
         allowed_growth: 6.0,
     },
-    // Resident memory moves in huge pages, of which each arena has its own.
+    // The allowance is large, since resident memory grows by whole huge pages, in each arena of the allocator.
     Quantity {
         name: "resident MiB without caches",
         read: |sample| sample.resident_mib - sum_caches(sample),
@@ -128,8 +128,8 @@ pub fn find_trends(samples: &[Vec<Sample>]) -> Option<Vec<Trend>> {
     Some(trends)
 }
 
-/// Returns the level of a quantity in a quarter, for the replica with this rank. Replicas are compared by rank and not
-/// by id, since a leader uses more and another replica may become the leader.
+/// Returns the level of a quantity in a quarter. From each minute it takes the value at position `rank` among the
+/// replicas' sorted values. It does not follow one replica's id, since a leader uses more and the leader may change.
 fn find_level(quarter: &[Vec<Sample>], quantity: &Quantity, rank: usize) -> f64 {
     let values = quarter.iter().map(|replicas| sort_values(replicas.iter().map(quantity.read))[rank]);
     let position = match quantity.level {

@@ -1,8 +1,9 @@
 //! The churn run, a test for leaks: objects come and go for hours while their number stays the same, and the replicas'
 //! use of memory, disk and CPU must level off.
 //!
-//! Each minute has some rounds of the [`workload`], and then a pause in which a [`sample`] is taken. At the end,
-//! [`judge`] compares the samples of the last two quarters.
+//! Each minute has some rounds of the [`workload`], each of which creates and deletes a set of objects, and then a
+//! pause in which a [`sample`] is taken. At the end, [`judge`] compares the samples of the last two quarters of the
+//! run.
 
 pub mod judge;
 mod reference;
@@ -26,8 +27,8 @@ const SHAPE: Shape = Shape { replicas: 3, agents: 0 };
 const SIZE: usize = 20;
 const ROUNDS_PER_SAMPLE: u32 = 38;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause before a sample. The leader drops deleted clusters every ten seconds, which must not count as idle CPU
-/// time.
+/// The pause before a sample. The leader removes the data of deleted clusters every ten seconds, and that work must be
+/// over before the idle CPU time is measured.
 const SETTLING: Duration = Duration::from_secs(13);
 /// How long the idle CPU time is measured.
 const IDLE: Duration = Duration::from_secs(10);

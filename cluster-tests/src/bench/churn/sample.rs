@@ -97,8 +97,8 @@ fn measure_disk(data_dir: &Path) -> Result<u64> {
     paths.iter().filter(|path| !path.starts_with(&backups)).map(|path| Ok(path.symlink_metadata()?.len())).sum()
 }
 
-/// Returns milliseconds of CPU time per second. It adds up the threads, because the time of a process has steps of 10
-/// ms.
+/// Returns the milliseconds of CPU time that a process uses per second. It adds up the times of the threads, because
+/// the kernel reports the time of a whole process only in steps of 10 ms.
 pub(super) async fn measure_cpu(pid: u32, duration: Duration) -> Result<f64> {
     let began = Instant::now();
     let before = read_thread_times(pid)?;

@@ -58,7 +58,7 @@ fn draw_name() -> String {
 
 async fn create_cluster(clients: &[Client]) -> Result<Tenant> {
     until("a cluster is created", || async {
-        // The timeout is long, since a node sends only one heartbeat.
+        // The node timeout is long, so that nodes stay ready although each sends only one heartbeat.
         Tenant::create(clients.to_vec(), &json!({"name": draw_name(), "node_timeout_secs": 3_600})).await
     })
     .await

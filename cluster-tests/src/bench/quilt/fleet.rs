@@ -159,8 +159,9 @@ impl Node {
         self.post(&format!("placements/{placement}/report"), &body).await
     }
 
-    /// Asks for the revisions of the node's objects, reads the objects that are new, and returns the entity tag of the
-    /// list. If it `waits`, this is a long poll: the answer only comes when the list differs from the `known` one.
+    /// Asks for the revisions of the objects that the node needs, such as its Pods, reads those that are new, and
+    /// returns the ETag of the list. If it `waits`, this is a long poll: the answer only comes when the ETag differs
+    /// from `known`.
     pub async fn poll(&self, known: Option<&str>, waits: bool) -> Result<String> {
         let query = if waits { format!("?wait_secs=30&timeout_secs={POLL_TIMEOUT_SECS}") } else { String::new() };
         let response = self.send(Method::GET, &format!("revisions{query}"), None, known).await?;

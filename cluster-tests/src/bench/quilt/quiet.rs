@@ -35,7 +35,8 @@ pub(in crate::bench) async fn cpu_us<T>(pids: &[u32], work: impl Future<Output =
     cpu_us_beyond(pids, measure_cpus(pids, IDLE_SAMPLE).await?, work).await
 }
 
-/// Measures like [`cpu_us`], for work with long pauses, in which an error of the idle CPU time adds up.
+/// Measures like [`cpu_us`], but samples the idle usage for longer. This suits work with long pauses, since the idle
+/// usage is subtracted for the whole duration, which multiplies any error in it.
 pub(in crate::bench) async fn cpu_us_with_pauses<T>(
     pids: &[u32],
     work: impl Future<Output = Result<T>>,

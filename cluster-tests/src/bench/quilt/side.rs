@@ -287,7 +287,7 @@ impl<'a> Side<'a> {
         Ok(())
     }
 
-    /// Measures unchanged heartbeats of the `first` nodes, whatever the size of the cluster.
+    /// Measures heartbeats that report no change. Only the `first` nodes send them, however many nodes have joined.
     async fn measure_heartbeats(&mut self, first: usize) -> Result<()> {
         let pids = self.servers.pids();
         let nodes = self.fleet.nodes[..first].to_vec();
@@ -308,8 +308,8 @@ impl<'a> Side<'a> {
         let path = self.fleet.tenant.path("/workloads");
         let pids = self.servers.pids();
         let client = self.tenants()?.swap_remove(0);
-        // The counts are read from the Workload objects, where the controller keeps them. The Quilt API would look at
-        // every Pod.
+        // The numbers of assigned placements are read from the Workload objects, where the controller keeps them.
+        // Asking the Quilt API would add to the measured cost, since it looks at every Pod.
         let counts = format!("/clusters/{}/apis/quilt.sh/v1/workloads", self.fleet.tenant.id);
         let placing = async {
             let replies = self.send_all(placements.div_ceil(REPLICAS), |client, number| {

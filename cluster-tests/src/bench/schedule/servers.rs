@@ -35,8 +35,8 @@ impl Part {
 const REPLACED_AMONG: [usize; 3] = [100, 1_000, 10_000];
 /// The number of Pods that are replaced in each.
 const REPLACED: usize = 15;
-/// The pause after each replacement. A replacement causes two writes of the Endpoints object, and for large Endpoints
-/// the controller pauses for a second after each write. No write may cover two replacements.
+/// The pause after each replacement of a Pod. It is long enough that no write of the Endpoints object covers two
+/// replacements: each causes two writes, and for large Endpoints the controller pauses for a second after each write.
 const REPLACED_INTERVAL: Duration = Duration::from_millis(2_200);
 /// The sizes of the two Deployments whose start is measured.
 const FEW: usize = 100;
@@ -124,8 +124,8 @@ impl Side<'_> {
         self.join(REPLACED_AMONG.iter().sum::<usize>().div_ceil(PODS_EACH)).await?;
         self.fleet.run_placements();
 
-        // All Deployments are created first: a replica looks at all Pods of a node when one changes, so their number
-        // must be the same in each measurement.
+        // Create all Deployments before any replacement is measured. When a Pod changes, a replica looks at all Pods of
+        // its node, so the number of Pods per node must be the same in each measurement.
         for pods in REPLACED_AMONG {
             self.measure_start(pods).await?;
         }

@@ -15,8 +15,8 @@ use crate::bench::histogram::Histogram;
 use crate::client::Client;
 use crate::cluster::condition;
 
-/// All cases, by the name of their row. Those that change or add Pods come after those that read them. A faster side
-/// creates more, so creates are last.
+/// All cases, by the name of their row in the results. Those that change or add Pods come after those that read them.
+/// Those that create objects come late, since the faster side creates more, and the sides' states then differ.
 pub(super) const CASES: [(&str, Work); 23] = [
     ("deployment", Work::Deployment),
     ("memory", Work::Memory),
@@ -48,7 +48,7 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/created/configmaps";
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/bench.example/v1/namespaces/created/widgets";
 
-/// The Deployments of all slices add a fifth to the Pods, and at most this many.
+/// The Deployments of all slices together add a fifth to the number of Pods, but at most this many Pods.
 const DEPLOYED_MAX: usize = 2_000;
 const WATCHED_GROUP: &str = "watched";
 
@@ -181,7 +181,8 @@ impl Work {
             }
         };
 
-        // When instructions are counted, it must not depend on the machine how many events a watcher gets together.
+        // When instructions are counted, create one Pod at a time. Otherwise the machine's speed would decide how many
+        // events the server sends to a watcher in one batch.
         let together = if side.at_once() == 1 { 1 } else { count };
         for _ in 0..count / together {
             side.create_all(CREATED, together, pod).await?;

@@ -18,7 +18,8 @@ use crate::wait::{LIMIT, within};
 
 /// The number of Pods in the one active cluster, when there are many clusters.
 const PODS_BESIDE_CLUSTERS: usize = 1_000;
-/// The time, in slice lengths, until new clusters count as idle, and for which the servers are measured without them.
+/// How many slice lengths new clusters get to become idle. The servers' idle CPU usage is measured for as long before
+/// the clusters are created.
 const IDLE_SLICES: u32 = 10;
 /// A restarted server loads the state after its API is ready. It gets this many times the usual time to become idle.
 const RESTART_SETTLES: usize = 4;

@@ -15,8 +15,8 @@ pub(super) const UNIT: &str = "thousand instructions";
 /// A count may exceed the recorded one by this share.
 const GROWTH_MAX: f64 = 0.1;
 
-/// Writes a program that runs `quiltd` and its children under callgrind. Counting is off, which makes the start
-/// quicker.
+/// Writes a script that runs `quiltd` and its children under callgrind. Counting is off until `Counter::start`, so that
+/// quiltd starts sooner.
 pub(super) fn write_wrapper(quiltd: &Path, directory: &Path) -> Result<PathBuf> {
     let path = directory.join("counted-quiltd");
     let flags = "--tool=callgrind --trace-children=yes --instr-atstart=no";

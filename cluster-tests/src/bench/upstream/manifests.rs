@@ -20,7 +20,8 @@ pub(super) fn micro_time(slice: usize) -> String {
     time(slice).replace('Z', ".000000Z")
 }
 
-/// Returns a Node. Only nodes with odd numbers take Pods of Deployments, so that the Pods of the others are known.
+/// Returns a Node. The Pods of Deployments are scheduled only to nodes with odd numbers, so that the benchmark knows
+/// how many Pods each node with an even number has.
 pub(super) fn node(number: usize) -> Value {
     let name = node_name(number);
     let room = json!({"cpu": "1000", "memory": "4Ti", "pods": "5000"});

@@ -107,7 +107,8 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
     say(&align(&["row", "quiltd", peer, "times better", "95 % interval", "unit"]));
 
     let mut run = Run { plan, results: Results::default(), say };
-    // The row of memory includes the Pods of the Deployments, and all rows with clusters need them created.
+    // Each entry is a row, and a case that must run before it: `memory` includes the Pods that `deployment` creates,
+    // and the rows about many clusters need `cluster-create`.
     let needs = [("memory", "deployment"), ("cluster-idle", "cluster-create"), ("failover-clusters", "cluster-create")];
     let is_needed =
         |name: &str| plan.wants(name) || needs.iter().any(|(row, needed)| *needed == name && plan.wants(row));

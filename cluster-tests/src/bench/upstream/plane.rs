@@ -18,7 +18,7 @@ use crate::cluster::{Cluster, Plan, Shape, elements, free_address, text};
 use crate::process::Process;
 use crate::wait::{until, within};
 
-/// How long nodes stay ready without a heartbeat, since nothing runs them. This is the most that quiltd allows.
+/// How long Nodes stay ready without a heartbeat. No kubelet sends any, so this is the most that quiltd allows.
 const NODE_TIMEOUT_SECS: u64 = 3_600;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,7 +163,7 @@ impl Plane {
         let client = self.clients[host].clone();
         for (index, process) in self.processes_of(host)?.into_iter().enumerate() {
             if index == 2 {
-                // A controller manager exits if it waits too long for its API server.
+                // Wait for the API server before starting the controller manager, which exits if it has to wait long.
                 wait_ready(&client).await?;
             }
             process.start()?;

@@ -143,7 +143,8 @@ async fn follow(
             };
             ensure!(selector.selects(&object), "{} is not selected by {}", object.metadata.name, selector.query());
 
-            // Other changes do not count, since servers differ in what else they write while they bind or delete a Pod.
+            // A MODIFIED event counts only for a running Pod that is not being deleted, since quiltd and upstream
+            // differ in how many writes they make to bind or delete a Pod.
             let is_running = object.status.is_some_and(|status| status.phase == "Running");
             if r#type != "MODIFIED" || (is_running && object.metadata.deletion_grace_period_seconds.is_none()) {
                 counts.first_seen.get_or_init(Instant::now);

@@ -26,8 +26,8 @@ use crate::wait::{LIMIT, until};
 const WATCHED_KINDS: &str = "Namespace Node ServiceAccount ConfigMap Event Pod ReplicaSet ControllerRevision Job Endpoints \
     EndpointSlice PersistentVolumeClaim PersistentVolume VolumeAttachment";
 
-/// The kinds whose objects upstream reconciles after any update. CronJob is left out, because a CronJob would lose its
-/// new Job in a conflict.
+/// The kinds that `nudge_owners` updates, so that upstream reconciles their objects at once. CronJob is left out,
+/// because the update could conflict with the controller's own write, which would make it lose track of a new Job.
 const NUDGED_KINDS: &str = "Deployment ReplicaSet ReplicationController StatefulSet DaemonSet Job Service Endpoints";
 
 /// Where the API serves a kind.
@@ -271,8 +271,8 @@ impl<'a> Actor<'a> {
             replies.push(self.scene.post(&format!("{path}/eviction"), &eviction).await?);
         }
 
-        // The status of a PodDisruptionBudget lists evicted Pods by name. Its controller has to see the Pod terminate
-        // before a StatefulSet replaces it under the same name.
+        // Keep the kubelets paused a little longer. The status of a PodDisruptionBudget lists evicted Pods by name, so
+        // its controller has to see a Pod terminate before a StatefulSet replaces it under the same name.
         if self.scene.mirror.borrow().list("PodDisruptionBudget").next().is_some() {
             self.stage.wait_for_pulses(3).await;
         }
@@ -340,7 +340,8 @@ impl<'a> Actor<'a> {
         let status = json!({"status": {"conditions": build_node_conditions(node)}});
         self.scene.patch(&format!("/api/v1/nodes/{name}/status"), MERGE_PATCH, &status).await?.expect(200)?;
 
-        // Until upstream has looked at the node again, it keeps marking the node's Pods as not ready.
+        // Wait before the kubelet reports again, since upstream keeps marking the node's Pods as not ready until it has
+        // noticed that the node is back.
         self.stage.wait_for_pulses(4).await;
         self.start_kubelet(&name)
     }

@@ -61,7 +61,7 @@ impl Facts {
         }
 
         for subject in ours.0.keys().filter(|subject| !self.0.contains_key(*subject)) {
-            // A write by another account is a finding only if upstream makes that write too.
+            // A write that only quiltd makes is no finding. It is one if upstream makes it with another account.
             if !subject.starts_with("Writer ") || self.has_write_of(subject) {
                 findings.push(format!("{subject}: {ABSENT} => present"));
             }

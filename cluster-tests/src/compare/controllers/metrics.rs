@@ -94,7 +94,8 @@ impl Sample {
     }
 }
 
-/// Registers the scripted server on this port for the aggregated APIs that a control plane needs.
+/// Registers the comparison's own HTTPS server, at `port`, as the aggregated APIs of metrics that a control plane
+/// needs.
 pub(super) async fn register(plane: &ControlPlane, port: u16) -> Result<()> {
     let client = &plane.client;
     let service = json!({"metadata": {"name": "metrics"}, "spec": {"type": "ExternalName", "externalName": HOST}});
@@ -164,7 +165,8 @@ fn take_samples(scene: &Scene, readings: &[Reading]) -> Result<Vec<Sample>> {
 
 /// Returns the page `/metrics/resource` of a kubelet that has the Pods of all runs.
 ///
-/// Each container claims to have started one window ago, so its CPU time gives its usage without an earlier page.
+/// Each container claims to have started `WINDOW_SECS` ago, so that quiltd can compute its CPU usage from this page
+/// alone, and needs no earlier one.
 pub(super) fn format_usage(scenes: &Scenes) -> String {
     let now = Timestamp::now().as_second();
     let mut page = "node_cpu_usage_seconds_total 0\nnode_memory_working_set_bytes 0\n".to_owned();

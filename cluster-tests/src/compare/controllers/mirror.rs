@@ -136,7 +136,8 @@ impl Mirror {
 
     fn note_event(&mut self, event: Value) {
         let message = text(&event["message"]);
-        // Upstream's `RegisteredNode` says that its controller manager has first seen a node, also after a restart.
+        // Ignore Events that depend on timing. Upstream sends `RegisteredNode` whenever its controller manager first
+        // sees a node, also after a restart.
         if event["reason"] == "RegisteredNode" || STALE_MESSAGES.iter().any(|stale| message.contains(stale)) {
             return;
         }
@@ -160,7 +161,7 @@ impl Mirror {
         }
     }
 
-    /// Begins a step, by forgetting what has happened on the way to the present state.
+    /// Begins a step of the scenario: keeps the objects, and forgets what was noted about the previous step.
     pub(super) fn begin_step(&mut self) {
         let mut way = Way::begin(self.list("Pod"));
         for kind in self.objects.keys() {
@@ -193,7 +194,7 @@ impl Mirror {
         for object in self.objects.get(&selector.kind).into_iter().flat_map(BTreeMap::values) {
             let normal = self.normalise(&selector.kind, object);
             if selector.accepts(&normal.name, &normal.fields) {
-                // The Pods of a DaemonSet are created at once, and differ in the node that they ask for.
+                // Sort by affinity too: the Pods of a DaemonSet are created at once, and only that tells them apart.
                 let affinity = object.value["spec"]["affinity"].to_string();
                 found.push(((&normal.name, affinity, object.number), &object.value));
             }

@@ -52,7 +52,7 @@ use super::{Differences, Exceptions, hash, matches, read};
 /// The directory with the scenarios and their recordings.
 const FILES: &str = "cluster-tests/compare/controllers";
 
-/// The seed and the number of the seeded scenarios that are recorded.
+/// The seed and the number of the randomly generated scenarios whose results on upstream are recorded in files.
 const RECORDED_SEEDED: (u64, usize) = (1, 20);
 
 /// Where upstream's results come from.
@@ -250,8 +250,8 @@ impl Comparison {
         self.root.join(FILES).join(format!("{area}.txt"))
     }
 
-    /// Reads the recordings of these runs, and also that of each scenario's variant `allow`, to which the other
-    /// recordings refer. A recording of an earlier form of a scenario is left out.
+    /// Reads upstream's recorded results of these runs. Also reads those of each scenario's variant `allow`, since the
+    /// files store other variants as changes from it. Results of an earlier form of a scenario are left out.
     fn load_recording(&self, runs: &[Run]) -> Result<Recording> {
         let mut recording = Recording::default();
         if matches!(self.reference, Reference::Live { .. }) {

@@ -21,7 +21,7 @@ const UNORDERED: [&str; 9] =
 
 /// Patterns of `KIND PATH=VALUE` for the fields that are not compared.
 const OMITTED: &[&str] = &[
-    // The name of the compared object already says these fields, or they only count writes.
+    // These fields follow from the name under which the object is compared, or they only count writes.
     r"^\w+ (apiVersion|kind|metadata\.(name|namespace|uid|creationTimestamp|generation))=",
     // These fields are prose.
     r"\.(message|kubernetes\.io/description)=",
@@ -104,7 +104,7 @@ impl Normaliser {
     /// Replaces the random parts and the generated words of a text with their placeholders.
     pub(super) fn normalise_text(&self, text: &str) -> String {
         let mut text = text.to_owned();
-        // No shorter text can match a pattern.
+        // Skip the patterns for short texts, since none matches fewer characters than such an IP address has.
         if text.len() > "10.42.250.".len() {
             for (pattern, name) in RANDOM_TEXTS.iter() {
                 if pattern.is_match(&text) {
@@ -174,7 +174,7 @@ impl Normaliser {
                 }
             }
             Value::Array(items) => self.flatten_list(path, key, items, all),
-            // The node of an endpoint must not decide its place in the sorted list.
+            // Hide the node of an endpoint already here, so that a tie does not affect how the list is sorted.
             Value::String(_) if path == "nodeName" && !self.compares_placement => {
                 all.push((path.to_owned(), "NODE".to_owned()));
             }

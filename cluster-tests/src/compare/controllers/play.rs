@@ -39,12 +39,14 @@ const REPLAY_SHARING: Sharing = Sharing { runs_per_stage: 25, stages_at_once: 6 
 
 /// Upstream is at rest after this long without a change. Its Job controller delays its work by a second.
 const UPSTREAM_REST: Span = Span { time: Duration::from_millis(2_500), pulses: 4 };
-/// quiltd has to stay in the recorded state for this long. Objects of different steps then differ in age.
+/// quiltd has to stay in the recorded state for this long. It is over a second, so that objects of different steps get
+/// different creation times.
 const REPLAY_REST: Span = Span { time: Duration::from_millis(1_100), pulses: 2 };
 /// A run that still changes after this long does not come to rest.
 const RESTLESS: Span = Span { time: Duration::from_secs(60), pulses: 80 };
 
-/// The longest wait for the watches to show an action. Controllers that never rest keep the kubelets busy for longer.
+/// The longest wait for the watches to show a step's action and for the scripted kubelets to become idle. The wait
+/// needs a limit, since controllers that never rest keep the kubelets busy.
 const ACTION_LIMIT: Duration = Duration::from_secs(20);
 /// The longest wait of upstream for the state that a step's `until` names, when nothing hinders the controllers.
 const UNTIL_LIMIT: Duration = Duration::from_secs(150);
@@ -241,7 +243,7 @@ impl Player<'_> {
         self.scene.rules.borrow_mut().of_variant = self.run.variant.list_rules();
 
         if matches!(self.run.variant, Variant::Hindered(Hindrance::Quota, _)) {
-            // A namespace that is being deleted takes no quota, and needs none.
+            // Creating the quota fails in a namespace that is being deleted, where nothing can be created anyway.
             if self.actor.create(build_full_quota(steps)).await?.status.is_success() {
                 self.scene.wait_for(&format!("ResourceQuota {FULL_QUOTA} status.used.count/podtemplates!=")).await?;
                 self.wait_for_quiet().await?;
@@ -315,7 +317,8 @@ impl Player<'_> {
             Action::Webhook(_) => self.wait_for_retries().await?,
             Action::Lose(nodes) => {
                 for node in nodes {
-                    // A webhook may keep the condition from being written. The comparison of the node shows that.
+                    // The wait may time out, since a webhook may refuse the write of the condition. That is no error
+                    // here, because the Node's conditions are compared later.
                     let lost = Selector::parse(&format!("Node {node} status.conditions.Ready.status=Unknown"))?;
                     self.scene.wait_until(BACK_OFF_MAX, |mirror| !mirror.select(&lost).is_empty()).await;
                 }
@@ -349,7 +352,7 @@ impl Player<'_> {
         Ok(())
     }
 
-    /// Waits for the state that the step's `until` names. A replay skips a wait that was in vain on upstream, and then
+    /// Waits for the state that the step's `until` names. If that wait timed out on upstream, a replay skips it, and
     /// returns the time that it has saved.
     async fn wait_for_until(&self, step: &Step, phase: Phase, expected: Option<&Facts>) -> Result<Duration> {
         let Some(selector) = &step.until else { return Ok(Duration::ZERO) };

@@ -172,7 +172,7 @@ impl SequenceBuilder {
                 json!({"patch": owner, "with": {"spec": {field: self.is_paused}}})
             }
             (13..=14, _) => json!({"delete": pod, "refused": true}),
-            // A DaemonSet backs off when Pods keep failing on a node.
+            // Wait afterwards, since a DaemonSet's controller delays the replacement if Pods keep failing on a node.
             (15..=16, "DaemonSet") => json!({"fail": pod, "refused": true, "wait": 3}),
             (15..=16, _) => json!({"fail": pod, "refused": true}),
             (17, _) if !self.has_lost_node => return self.lose_node(),
@@ -199,7 +199,7 @@ impl SequenceBuilder {
         let tainted = "Node a spec.taints.0.effect=NoExecute";
         self.steps.push(json!({"lose": "a", "until": tainted, "wait": 5, "rest": self.kind != "DaemonSet"}));
         if self.kind == "DaemonSet" {
-            // A taint does not make upstream count the DaemonSet's nodes again, but an update does.
+            // Update the DaemonSet, so that upstream counts its nodes again. The taint alone does not cause that.
             self.steps.push(json!({"patch": "DaemonSet web", "with": {"metadata": {"labels": {"counted": "again"}}}}));
         }
 

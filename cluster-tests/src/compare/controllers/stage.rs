@@ -138,7 +138,8 @@ impl Stage {
         self.scenes.open(&self.plane.client)
     }
 
-    /// Starts the endpoint of a kubelet if the stage has metrics. Returns the status by which its node announces that.
+    /// Starts the HTTPS server of a node's kubelet if the stage has metrics. Returns the fields of the Node's status
+    /// that give its address.
     pub(super) async fn serve_kubelet(&self, node: &str) -> Result<Value> {
         if !self.needs.has_metrics {
             return Ok(json!({}));

@@ -114,7 +114,8 @@ impl Run {
         variants.into_iter().map(run).collect()
     }
 
-    /// Returns the run that upstream plays for this one. A webhook that allows everything changes nothing there.
+    /// Returns the run that upstream plays for this one. `Allow` stands in for `Plain`, since upstream behaves the same
+    /// with a webhook that allows everything as without one.
     pub(super) fn for_upstream(&self) -> Self {
         let variant = if self.variant == Variant::Plain { Variant::Allow } else { self.variant };
         Self { variant, ..self.clone() }

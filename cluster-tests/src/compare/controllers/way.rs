@@ -158,7 +158,8 @@ impl Way {
             if !self.is_disrupted {
                 check("order", &|promise| seen.has_overtaken && promise.forbids_overtaking);
 
-                // An owner that has had too few ready Pods from the start may still swap one for another.
+                // Count only a drop below the number of ready Pods at the start. An owner that had too few from the
+                // start may still swap one ready Pod for another.
                 let after_loss = seen.fewest_ready.filter(|ready| *ready < seen.ready_at_start);
                 check("availability", &|promise| after_loss.is_some_and(|ready| ready < promise.fewest_ready));
             }

@@ -151,7 +151,8 @@ impl Rules {
 
 impl Rule {
     fn matches(&self, request: &Value) -> bool {
-        // The deletion of a collection has no name, and a generated name is not known to a mutating webhook.
+        // The request has no name if a collection is deleted, or if the name is yet to be generated. Then use the old
+        // object's name, or else `generateName`.
         let names = [
             &request["name"],
             &request["oldObject"]["metadata"]["name"],

@@ -114,12 +114,12 @@ impl Comparison {
                     Ok(views) => {
                         recording.0.insert(name, (hash, views));
                     }
-                    // The API should accept every written case, so its refusal is reported as a difference.
+                    // The API should accept every case from the file, so its refusal is reported as a difference.
                     Err(refusal) if corpus.cases.contains_key(&name) => {
                         report.add(&name, [(&View::from([refusal]), &View::new())].into_iter(), &exceptions);
                         recording.0.remove(&name);
                     }
-                    // Many mutants are invalid.
+                    // Skip a mutant that the API refuses, since many random combinations are invalid.
                     Err(_) => {}
                 }
             }
