@@ -67,7 +67,7 @@ pub fn of_request(user: String, headers: &HeaderMap) -> String {
 }
 
 /// Returns the author to store for all transactions of a restore of objects. Several restores in one run of the program
-/// get the same author.
+/// get the same author. `plan` is the id of the restore's plan, which is used as the session if the request names none.
 pub(crate) fn format_for_restore(user: &str, program: &str, headers: &HeaderMap, plan: &str) -> String {
     let session = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok());
     let session = session.filter(|session| !session.is_empty()).unwrap_or(plan);

@@ -147,8 +147,8 @@ impl Identity {
     }
 }
 
-/// Request extension with the TLS client certificate, if the peer has one. The listener must have verified that the peer
-/// has its private key, and nothing else.
+/// Request extension with the TLS client certificate, if the peer has one. The listener must have verified that the
+/// peer has the certificate's private key. It verifies nothing else about the certificate.
 #[derive(Clone, Debug, Default)]
 pub struct PeerCertificate(pub Option<Arc<ClientCertificate>>);
 

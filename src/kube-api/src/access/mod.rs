@@ -53,8 +53,9 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// Takes the credentials from `headers`. `now_ms` is cluster time. `reviewed` is resolved before the state is read,
-    /// because that may need the network.
+    /// Takes the credentials from `headers`. `now_ms` is cluster time. `reviewed` is the owner of the bearer token
+    /// according to an external login service. The caller asks that service before the state is read, because asking
+    /// may need the network.
     pub(crate) fn new(headers: &HeaderMap, now_ms: u64, reviewed: Option<Identity>) -> Self {
         Self {
             presented: PresentedKeys::any(headers, now_ms),
@@ -234,8 +235,9 @@ pub(crate) fn authorize(
 
     let found = directory::find(view, path.id.as_str())?;
     let Some(Entry { cluster, key, .. }) = found else { return Err(Problem::no_such_path()) };
-    // Any client can forge a token that names a cluster as its issuer, and send it next to a valid key. So the scope is
-    // checked even if only the credential has named the cluster.
+    // A cluster outside the identity's scope looks absent. That is also checked if the cluster was taken from a
+    // credential and not from the path, because any client can forge a token that names a cluster as its issuer, and
+    // send it next to a valid key.
     let is_named = path.named || path.id != ClusterId::built_in();
     if is_named && !identity.scope.covers(&cluster) {
         credentials.audit_event.forbidden();
@@ -263,8 +265,8 @@ pub(crate) fn authorize(
     credentials.audit_event.allowed(|| grant.reason(&identity));
     identity.guards.extend(grant.compares);
 
-    // The objects of a deleted cluster stay for a while, so only this guard stops writes to the cluster and ends
-    // watches of it.
+    // Require that the cluster still exists. The objects of a deleted cluster stay for a while, so only this guard
+    // stops writes to the cluster and ends watches of it.
     if path.id != ClusterId::built_in() {
         identity.guards.push(Compare::exists(&key));
     }

@@ -195,7 +195,7 @@ impl Roster {
         })
     }
 
-    /// Returns how long the state keeps a record. 0 means for ever.
+    /// Returns the time to live of a stored record, after which it is deleted. 0 means for ever.
     fn ttl_ms(&self, record: &KeyRecord) -> u64 {
         record.expires_at_cluster_ms.map_or(0, |end| end.saturating_sub(self.replica.cluster_time_ms()).max(1))
     }

@@ -47,7 +47,7 @@ pub enum Standing {
     /// The replica has joined with a token. The leader adds it as a learner, and makes it a voter once it has caught
     /// up.
     Joining,
-    /// The replica is a member. Whether it votes is up to Raft.
+    /// The replica is a member. Raft's own configuration says whether it votes.
     Member,
     Removed,
 }

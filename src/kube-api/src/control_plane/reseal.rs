@@ -90,8 +90,8 @@ impl Roster {
         }
     }
 
-    /// Plans one batch. The plan's answer is the number of records that it writes, and the last key that it has looked
-    /// at.
+    /// Prepares the transaction that re-encrypts one batch of records. Its `answer` is the number of records that it
+    /// writes, and the storage key of the last record that was looked at.
     fn plan_batch(
         &self,
         view: &View,
@@ -112,7 +112,7 @@ impl Roster {
                 }
                 Ok(None) => {}
                 Err(error @ SealError::Seal) => return Err(RosterError::Stored(error.to_string())),
-                // No key can decrypt this record, so it must not keep the root key from being replaced.
+                // No key can decrypt this record. Skip it, so that it does not keep the root key from being replaced.
                 Err(error) => tracing::warn!(record = ?key, %error, "a damaged record is not sealed again"),
             }
             last = Some(key);

@@ -77,7 +77,7 @@ where
     polled.ok()?
 }
 
-/// Yields once if the request now needs a worker, so that [`drive`] polls it there next.
+/// Yields once if the request now needs a worker thread, so that [`drive`] polls it there next.
 pub(super) async fn move_if_needed(allowance: &Allowance) {
     if allowance.choose_lane() <= allowance.find_lane() {
         return;

@@ -1,5 +1,5 @@
-//! [`Load`]: finds the *heavy* tenants, whose long work would keep the threads that serve connections from other
-//! tenants.
+//! [`Load`]: finds the *heavy* tenants, whose long work would occupy the threads that serve connections and so delay
+//! other tenants.
 //!
 //! No route knows in advance what a request costs: a short patch of a large object takes long. So the replica measures
 //! the cost. While a tenant causes much long work and other tenants use the replica too, all of its requests run on

@@ -67,7 +67,8 @@ pub(super) struct Usage {
     pub(super) memory: Claim,
     pub(super) entry: Entry,
     pub(super) bounds: Bounds,
-    /// Set for a watch or a long poll. It lasts for long, so each of its steps has the whole allowance.
+    /// Set for a watch or a long poll. It lasts for long, so its counts of memory and CPU time are reset after each
+    /// step.
     pub(super) is_long_lived: bool,
     pub(super) effect: Effect,
     pub(super) output: Output,
@@ -170,7 +171,7 @@ impl Allowance {
         Ok(())
     }
 
-    /// Returns the kind of thread on which the current step began.
+    /// Returns the kind of thread on which the current step began: one that serves connections, or a worker.
     pub(super) fn find_lane(&self) -> Lane {
         self.usage.lock().step.as_ref().map_or(Lane::Serving, |step| step.turn.lane)
     }
@@ -222,8 +223,8 @@ impl Allowance {
             return Some(exceeded.into());
         }
 
-        // The usual codes would mislead: a client repeats a request after a 429, and takes a 413 to mean that nothing
-        // has happened.
+        // The write has been applied, so answer with a timeout. The usual codes would mislead: a client repeats a
+        // request after a 429, and takes a 413 to mean that nothing has happened.
         let message = format!("the request may have taken effect, but could not be finished: {exceeded}");
         Some(Status::timeout(&message).into())
     }
@@ -293,8 +294,8 @@ impl Usage {
         let wanted = needed.next_multiple_of(STEP_BYTES).min(bytes_max);
         let lacking = wanted - self.memory.amount();
         if self.effect == Effect::Applied && wanted <= self.peak_bytes + STEP_BYTES {
-            // A write that has taken effect should get its response, which takes no more memory than preparing the
-            // write did.
+            // Grow the claim even if the pool is full: a write that has taken effect should get its response, which
+            // takes no more memory than preparing the write did.
             self.memory.overdraw(lacking);
         } else {
             self.take_memory(gate, lacking)?;

@@ -122,8 +122,8 @@ struct Entry {
 }
 
 impl Entry {
-    /// Counts a large header against `holder`. This is called only when the sender is known or the request waits, so
-    /// that anonymous clients cannot cause the refusal of other clients.
+    /// Counts a large header against `holder`. This is called only when the sender is known or the request has to wait.
+    /// Counting every header on arrival would let anonymous clients cause the refusal of other clients.
     fn count_header(&mut self, gate: &Gate, holder: &Holder) -> Result<(), Full> {
         if self.header_bytes > SMALL_HEADER_BYTES && self.header.as_ref().map(Claim::holder) != Some(holder) {
             self.header = Some(gate.bodies.try_take(holder, self.header_bytes)?);
@@ -172,8 +172,8 @@ impl Gate {
             threads,
             requests: open(REQUESTS, REQUESTS.size.scale(host_mib.max(USUAL_MEMORY_MIB), USUAL_MEMORY_MIB)),
             bodies,
-            // This pool needs headroom: each tenant has its own threads, on which its controllers load the large
-            // objects that it writes, and a request can exceed its claim until its next check.
+            // This pool needs headroom, because some memory is not covered by claims: the controllers of each tenant
+            // load its large objects on their own threads, and a request can exceed its claim until its next check.
             memory: pools.open_with_headroom(PoolSpec { size: scale(MEMORY.size), ..MEMORY }),
             responses: open(RESPONSES, scale(RESPONSES.size)),
             workers: open(WORKERS, workers),
@@ -211,7 +211,7 @@ impl Gate {
         tokio::spawn(async move { drive::drive(&allowance, work).await });
     }
 
-    /// Ends the work on the workers, which must not outlive the runtime of its timers.
+    /// Ends the work on the workers. That work must not outlive the runtime to which its timers belong.
     pub async fn stop(&self) {
         self.is_stopped.store(true, Ordering::SeqCst);
 
@@ -327,7 +327,8 @@ pub fn holder() -> Holder {
     allowance::holder().unwrap_or_else(Holder::operators)
 }
 
-/// Lets the current request, which waits for changes for minutes, begin a new allowance after each wait.
+/// Marks the current request as one that waits for changes for minutes. Its counts of memory and CPU time are then
+/// reset after each wait.
 pub fn mark_long_lived() {
     if let Some(allowance) = Allowance::current() {
         allowance.usage.lock().is_long_lived = true;
@@ -370,8 +371,8 @@ pub(crate) fn has_room() -> bool {
     Allowance::current().is_none_or(|allowance| response::has_room(&allowance))
 }
 
-/// Waits until the tenant of the current request has room for more unread responses. A write waits beforehand, because
-/// its response cannot be refused afterwards.
+/// Waits until the tenant of the current request has room for more unread responses. A write waits before it is
+/// applied, because its response cannot be refused afterwards.
 ///
 /// Another request can take the room first. The timeout counts from `since`, so that repeated waits have one deadline.
 pub(crate) async fn wait_for_room(since: tokio::time::Instant) -> Result<Option<Claim>, Full> {

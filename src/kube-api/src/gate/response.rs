@@ -26,12 +26,13 @@ use super::{Entry, Lasting, PausesItself, WAIT_MAX};
 use crate::http::observed_body::Polled;
 use crate::http::problem::Problem;
 
-/// A shorter chunk takes less memory than its stream, and is not counted.
+/// A chunk up to this size takes less memory than the stream that sends it, and is not counted.
 const SHORT_BYTES: usize = 4 << 10;
 /// The room that a stream needs for its next chunk. It is more than a page of a list, so that streams leave some room
 /// to other requests.
 const ROOM_BYTES: usize = 4 << 20;
-/// A paused stream notices neither its timeout nor a revocation, so it ends after this many waits of [`WAIT_MAX`].
+/// A paused stream notices neither its timeout nor the revocation of its credential, so it ends after this many waits
+/// of [`WAIT_MAX`].
 const WAITS_MAX: u32 = 6;
 /// This much of the memory that a request keeps is not counted: the allocator's counters cannot tell so little apart
 /// from what the request has left in caches.

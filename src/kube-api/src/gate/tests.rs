@@ -139,7 +139,8 @@ async fn endless_work_is_refused() {
     assert!(refusal.to_string().contains("of CPU time"), "{refusal}");
 }
 
-/// The work takes all workers of its tenant, and would never end.
+/// Endless work that occupies all workers of its tenant still lets another request of the tenant run, and stops when
+/// its client leaves.
 #[tokio::test]
 async fn long_work_yields_and_stops_when_its_client_leaves() {
     let gate = open_gate();
@@ -175,7 +176,7 @@ async fn work_that_never_yields_delays_no_other_tenant() {
     assert_eq!(code(serve(&gate, "quiet", on_worker(&gate, || ())).await), 200);
 }
 
-/// The route does not ask for a worker, and the runtime has one thread.
+/// A route does endless work without asking for a worker, on a runtime with one thread. Other tasks must still run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn unexpected_long_work_frees_the_serving_thread() {
     let gate = open_gate();

@@ -28,8 +28,8 @@ pub(super) enum Lane {
     /// The thread that serves the request's connection.
     #[default]
     Serving,
-    /// A worker for requests that are probably short, but whose tenant has much long work. Here they do not wait for
-    /// that work.
+    /// A worker for requests that are probably short, but whose tenant has much long work. These workers are separate,
+    /// so that such requests do not wait for the long work.
     Quick,
     /// A worker for long work.
     Long,

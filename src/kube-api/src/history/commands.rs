@@ -92,7 +92,7 @@ pub(super) fn list(
             Ok(Some(command)) => list.commands.push(command),
             Ok(None) => {}
 
-            // This command and all older ones have just been compacted away.
+            // This command and all older ones have just been compacted away, so end the list here.
             Err(_) if id <= view.floor(cluster) && allowance::charge().is_ok() => break,
             Err(problem) => return Err(problem),
         }

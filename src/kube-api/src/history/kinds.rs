@@ -14,8 +14,8 @@ use crate::http::problem::Problem;
 use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::store::cluster_kinds::{GROUP, RESOURCE, kinds_of_group};
 
-/// The most changes of CustomResourceDefinitions that are searched for a deleted one. With more, it is found only by
-/// its full name.
+/// The most changes of CustomResourceDefinitions that are searched for a deleted definition. If there are more changes,
+/// the definition is found only by its full name.
 const CHANGES_MAX: usize = 200_000;
 
 /// Returns the stored kind that `typed` names, such as `deploy`, `Deployment` or `deployments.apps`. Built-in kinds

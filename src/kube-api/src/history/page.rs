@@ -47,7 +47,8 @@ const WORK_OF_READ: usize = 2_048;
 /// values.
 const READ_BYTES_PER_WORK: usize = 4;
 const PARSED_BYTES_PER_WORK: usize = 16;
-/// Two versions are not compared if they take more memory than this without their common parts.
+/// Two versions of an object are not compared if they take more memory than this without the parts that they have in
+/// common.
 const COMPARED_BYTES_MAX: usize = 64 << 20;
 
 /// The user that is shown for changes without one, such as an expiry.
@@ -86,7 +87,7 @@ pub(super) async fn read(
             match reader.describe(revision, &change) {
                 Ok(Some(shown)) => page.changes.push(shown),
                 Ok(None) => {}
-                // This change and all older ones have just been compacted away.
+                // This change and all older ones have just been compacted away, so end the page here.
                 Err(_) if revision <= view.floor(cluster) && allowance::charge().is_ok() => return Ok(page),
                 Err(problem) => return Err(problem),
             }
@@ -231,7 +232,7 @@ impl<'a> ChangeReader<'a> {
         let mut after = since.max(upto.get().saturating_sub(REVISIONS_PER_READ).into());
         let rows = view.history(cluster, after, usize::MAX)?;
         if rows.is_empty() {
-            // A quiet cluster can be millions of revisions behind, so a binary search finds its last change.
+            // The last change of a quiet cluster can be millions of revisions back, so find it by binary search.
             let mut low = since;
             while after.get() > low.get() + REVISIONS_PER_READ {
                 let middle = low.get().midpoint(after.get()).into();
@@ -292,7 +293,7 @@ impl<'a> ChangeReader<'a> {
         if may_list_in("")? {
             return Ok(true);
         }
-        // The query for a kind was authorized as a whole.
+        // A query that names a kind was already authorized in `new`, so only other queries need this check.
         if self.kind.is_none() && !may_list_in(namespace)? {
             return Ok(false);
         }

@@ -17,7 +17,7 @@ const CLOCK_SKEW_MS: u64 = 60_000;
 /// # Errors
 /// 410 if the history does not go back that far.
 pub(crate) fn revision_at(view: &View, cluster: &str, point: &str, now_ms: u64) -> Result<Revision, Problem> {
-    // A restore to a point before the cluster existed would prune everything.
+    // Refuse revision 0: a restore to a point before the cluster existed would prune all of its objects.
     if let Some(revision) = find_revision(view, cluster, point, now_ms)?.filter(|found| *found != Revision::ZERO) {
         return Ok(revision);
     }

@@ -35,8 +35,8 @@ pub(super) struct CommandWrite {
     pub(super) change: Change,
 }
 
-/// Calls `each` with the writes after `floor`, the oldest first, of the authors that `is_wanted` accepts. Writes of the
-/// system are skipped.
+/// Calls `each` with the writes after the revision `floor`, the oldest first, of the authors that `is_wanted` accepts.
+/// Writes of the control plane, its controllers and nodes are skipped.
 pub(super) fn visit(
     view: &View,
     cluster: &str,

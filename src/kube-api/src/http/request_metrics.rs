@@ -237,7 +237,7 @@ impl MeasuredRequest {
         let labels = *self.labels.lock();
         if labels.is_long_running() && labels.routes.is_none() {
             self.open = Some(GaugeGuard::count_in(self.metrics.long_running.get_or_create_owned(&labels.pairs())));
-            // The URI and the audit id would keep alive the connection's buffer, into which they were read.
+            // Drop the URI and the audit id, which would keep alive the connection's buffer into which they were read.
             self.uri = Uri::default();
             self.audit_id = None;
         }
@@ -295,8 +295,8 @@ impl Drop for MeasuredRequest {
 
         let is_observer =
             ["/api/admin/", "/api/console/", "/readyz"].iter().any(|path| self.uri.path().starts_with(path));
-        // The heartbeats of agents are held back on purpose, to be processed in batches. That would look like a spike
-        // of latency every ten seconds.
+        // Leave the heartbeats of agents out of the console's charts. They are held back on purpose, to be processed in
+        // batches, which would look like a spike of latency every ten seconds.
         let is_heartbeat = labels.routes.is_some() && self.uri.path().ends_with("/heartbeat");
         if !is_observer && !is_heartbeat && !labels.is_long_running() {
             metrics.add_traffic(self.code, took);

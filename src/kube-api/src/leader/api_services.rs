@@ -47,7 +47,8 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     let lead = |_| async move {
         let mut rounds = Rounds::default();
         loop {
-            // The first check reads every cluster, and must not compete with the requests that have waited for a leader.
+            // Sleep before the first check too: it reads every cluster, and would compete with the requests that have
+            // waited for a leader.
             sleep(CHECK_INTERVAL).await;
             if let Err(cause) = Box::pin(run_round(&mut rounds, writer)).await {
                 tracing::debug!(%cause, "reading the clusters failed and is retried");
@@ -75,8 +76,8 @@ fn internal_prefix(cluster: &str, resource: &str) -> Option<KeyPrefix> {
     KeyPrefix::resource(cluster, INTERNAL_GROUP, resource).ok()
 }
 
-/// Commits `plan` if it has something to write, and returns whether it had. Plans on `view` first, because finding
-/// nothing to write in a commit would cost a linearizable read.
+/// Commits the transaction that `plan` builds if it has something to write, and returns whether it had. `plan` is first
+/// called on `view`, because finding out during a commit that there is nothing to write would cost a linearizable read.
 async fn commit(
     writer: &Arc<Writer>,
     view: &View,
@@ -262,7 +263,7 @@ async fn probe(writer: &Writer, service: &ApiService) -> Result<Value, Unavailab
     Ok(json!({"resources": resources, "hash": hash}))
 }
 
-/// Plans to store the result of a probe, unless the APIService has another spec by now.
+/// Builds the transaction that stores the result of a probe, unless the APIService has another spec by now.
 fn plan(
     writer: &Writer,
     view: &View,

@@ -57,7 +57,7 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
         }
     }
 
-    // Without a leader nothing can be written.
+    // Without a leader nothing can be written, so do not try to remove the address.
     if !writer.store.replica.is_led() {
         return;
     }

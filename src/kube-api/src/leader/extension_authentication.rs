@@ -15,8 +15,8 @@ use crate::outbound::aggregation::front_proxy::{CLIENT, EXTRA, GROUP, UID, USER,
 use crate::store::commit::WritePlan;
 use crate::store::{CONFIG_MAPS, Store, put, records};
 
-/// Plans the next write. A cluster without a client certificate authority gets one first, and the ConfigMap with the
-/// next call. Other keys of the ConfigMap are kept.
+/// Builds the next transaction that the ConfigMap needs. For a cluster without a client certificate authority, it
+/// creates that authority, and the next call writes the ConfigMap. Other keys of the ConfigMap are kept.
 pub(super) fn plan(store: &Store, view: &View, cluster: &str) -> Result<WritePlan<()>, Problem> {
     let internal = |error: &dyn std::error::Error| Problem::internal(&error.to_string());
     let (namespace, name) = EXTENSION_AUTHENTICATION;

@@ -26,7 +26,7 @@ enum Allowed {
 }
 
 impl WebhookAllow {
-    /// Allows URLs with a loopback address or `localhost`, and any port. No value of the flag means this.
+    /// Allows URLs with a loopback address or `localhost`, and any port. This cannot be set with `--webhook-allow`.
     pub const LOOPBACK: Self = Self(Allowed::Loopback);
 }
 

@@ -48,8 +48,8 @@ pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn Resolv
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
-    // The validity is that of the serving certificate, so that nodes with wrong clocks accept both alike. That is safe,
-    // since the key is dropped with the connection.
+    // The validity is that of the serving certificate, so that a node with a wrong clock that accepts one accepts the
+    // other too. Such a long validity is safe, since the private key is dropped with the connection.
     params.not_before = own.validity().not_before.to_datetime();
     params.not_after = own.validity().not_after.to_datetime();
 

@@ -6,8 +6,8 @@
 //! - The control plane connects only to addresses that other hosts can have, unless it runs on a single host itself.
 //! - It connects only into the networks of `--node-allow`. Without that flag, a new control plane on several hosts
 //!   connects to no node of a tenant: see [`restriction_key`].
-//! - A request names the uid of a Pod, which agents of other clusters do not have. Kubelets look only at the Pod's
-//!   name, but refuse the [`client_certificate`] of another cluster.
+//! - A request names the uid of a Pod, so an agent of another cluster finds no such Pod. Kubelets look only at the
+//!   Pod's name, but refuse the [`client_certificate`] of another cluster.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};

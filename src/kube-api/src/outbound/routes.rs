@@ -358,7 +358,8 @@ mod tests {
         }
     }
 
-    /// Whatever objects say, only Pods in the Pod network are called, even if the network has other hosts too.
+    /// Whatever a tenant's objects say, only Pods in the Pod network are called, even if that network has other hosts
+    /// too.
     #[tokio::test]
     async fn other_addresses_are_refused() {
         let everything = "0.0.0.0/0";

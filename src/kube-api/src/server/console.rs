@@ -146,8 +146,8 @@ struct ConsoleRequest<'a> {
 }
 
 impl ConsoleRequest<'_> {
-    /// Authenticates the sender, and returns it with the view that has accepted it. Without a leader that view may be
-    /// stale, so that users can still see the status.
+    /// Authenticates the sender, and returns it with the view that has accepted it. Without a leader, a view that may
+    /// be stale is used, so that users can still see the status of the control plane.
     async fn authenticate(&self) -> Result<(Authenticated, View), Problem> {
         let Api { replica, options, store, .. } = self.api;
         if self.bearer.is_empty() {
@@ -255,7 +255,8 @@ impl ConsoleRequest<'_> {
 
     async fn log_out(&self) -> Result<(), Problem> {
         let Some(key) = console_token::record_key(self.bearer) else { return self.show().await.map(drop) };
-        // The token is deleted even if it is refused now: the token of a disabled tenant would become valid again.
+        // The token is deleted even if it is refused now. Otherwise the token of a disabled tenant would become valid
+        // again when the tenant is enabled.
         if let Ok((sender, _)) = self.authenticate().await {
             self.identify(&sender);
         }

@@ -58,7 +58,7 @@ pub(super) async fn serve(
         other => Work::Path(other),
     };
 
-    // A request that no role allows counts too.
+    // Count the request against the rate limits even if no role allows it.
     let counted = match &work {
         Work::Objects(objects) => limited::admit(&request, &sender.identity, objects.kind(), &mut body).await,
         Work::Path(_) => limited::admit_as(&request, &sender.identity, class).await,

@@ -303,7 +303,7 @@ mod tests {
         assert!(busy.to_lowercase().contains("\r\nretry-after: 1\r\n"), "{busy}");
     }
 
-    /// The id of a request stays out of the HPACK table of its connection.
+    /// The audit id in a response is marked as sensitive, which keeps it out of the HPACK table of its connection.
     #[tokio::test]
     async fn ids_of_requests_stay_out_of_the_header_table() {
         let server = server(ProposeError::NotApplied).await;

@@ -34,7 +34,8 @@ impl Index for AgentNetworks {
         self.with_network.remove(&key);
         self.without_network.remove(&key);
 
-        // Only the control plane writes these names, so searching the bytes is enough and the Node need not be parsed.
+        // Only the control plane writes the keys `POD_NETWORK` and `AGENT`, so searching the bytes is enough and the
+        // Node need not be parsed.
         let has = |name| record.is_some_and(|record| contains(&record.value, format!(r#""{name}":"true""#).as_bytes()));
         if has(POD_NETWORK) {
             self.with_network.insert(key);

@@ -22,7 +22,7 @@ pub(crate) const MANAGED_BY: (&str, &str) = (well_known::MANAGED_BY, "apiserver.
 /// The resource name in the keys of the replicas' address records, which belong to no cluster.
 pub(crate) const RECORDS: &str = "apiservers";
 
-/// Keeps controllers from deriving EndpointSlices from the Endpoints.
+/// The label that keeps controllers from deriving EndpointSlices from the Endpoints.
 pub(crate) const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 
 /// Addresses by whether they are IPv6 and by port, because an EndpointSlice has only one IP family and one port.

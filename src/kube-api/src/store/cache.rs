@@ -36,7 +36,7 @@ impl<K: Clone + Eq + Hash, V: Clone> Cache<K, V> {
     }
 
     fn new(entries: usize, max: usize, size: fn(&K, &V) -> usize) -> Self {
-        // One shard: with several, an entry could take only a part of the limit.
+        // Use one shard: with several, no entry could be larger than one shard's part of the limit.
         let options =
             OptionsBuilder::new().shards(1).estimated_items_capacity(entries).weight_capacity(max as u64).build();
         let options = options.expect("capacities are given");

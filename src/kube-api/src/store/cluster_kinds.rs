@@ -151,7 +151,8 @@ impl ParsedDefinitions {
             Some(old) if old.revision == revision || (old.revision > revision && old.parsed.initialized()) => {
                 return old.parsed;
             }
-            // Another request is parsing a newer version, which this one has not read.
+            // Another request is parsing a newer version, which this request has not read. Return a cell outside the
+            // cache, so that this request neither waits for that version nor replaces it.
             Some(old) if old.revision > revision => return DefinitionCell::default(),
             Some(old) => old.parsed.get().map(|parsed| parsed.spec.clone()).or(old.before),
             None => None,
@@ -174,7 +175,8 @@ impl ParsedDefinitions {
     fn account(&self, key: &Key, cell: &DefinitionCell, bytes: usize) {
         let cache = self.0.lock();
         if let Some(cached) = cache.peek(key).filter(|cached| Arc::ptr_eq(&cached.parsed, cell)) {
-            // Even the largest definition is kept: parsing it for each request would be worse.
+            // Cap the recorded size, so that even the largest definition stays cached: parsing it for each request
+            // would be worse.
             let bytes = bytes.clamp(OVERHEAD_BYTES, BYTES_MAX / 10 * 9);
             cache.insert(key.clone(), CachedDefinition { bytes, ..cached });
         }
@@ -214,7 +216,7 @@ impl ParsedDefinitions {
         let record = view.get(key)?.ok_or_else(Problem::no_such_path)?;
         let parsed = ParsedDefinition::for_cache(&record, self.find_previous_spec(key, &cell))?;
 
-        // Another request may have been faster.
+        // Record the size only if no other request has filled the cell meanwhile.
         let was_empty = cell.set(Arc::clone(&parsed)).is_ok();
         if was_empty {
             self.account(key, &cell, estimate_memory(&record.value));

@@ -168,7 +168,8 @@ pub(crate) async fn plan_and_commit_with<T, E: Refusal>(
                     // Another write came first. Planning again decides what that means for this request.
                     Ok(Decision::Rejected { .. }) if time_left().is_zero() => break,
                     Ok(Decision::Rejected { .. }) => {}
-                    // The cluster may have been deleted in the meantime; a newer view shows it.
+                    // Plan once more after an invalid transaction: the cluster may have been deleted in the meantime,
+                    // which a newer view shows.
                     Err(ProposeError::Invalid(_)) if !was_invalid => was_invalid = true,
                     Err(error) => return Err(error.into()),
                 }

@@ -62,8 +62,8 @@ struct VersionedIndex<I> {
 
 impl<I: Index + Send + 'static> Indexes<I> {
     /// Builds the index of `cluster` at `place`, usually a worker thread, unless it is built already. In a large
-    /// cluster that takes a second or more, in which a thread that serves connections would answer nothing else. An
-    /// error is returned by the next read.
+    /// cluster that takes a second or more, in which a thread that serves connections would answer nothing else. If
+    /// building fails, the next read of the index returns the error.
     pub async fn build(self: &Arc<Self>, place: Place, view: &View, cluster: &str) {
         let index = self.get_or_create(view, cluster);
         let _building = index.building.lock().await;
@@ -84,7 +84,8 @@ impl<I: Index> Indexes<I> {
         let index = self.clusters.lock().get(cluster).map(Arc::clone);
         index.is_some_and(|index| match index.followed.try_lock() {
             Some(index) => index.reached.is_some(),
-            // The index is locked, so it is being read, or just being built.
+            // The index is locked, so it is either being read or being built. It counts as built unless `building` is
+            // locked too.
             None => index.building.try_lock().is_ok(),
         })
     }
@@ -167,7 +168,7 @@ impl<I: Index> VersionedIndex<I> {
     /// Applies the changes after the revision `reached` from the history.
     fn follow(&mut self, view: &View, cluster: &str, mut reached: Revision) -> Result<(), ReadError> {
         let prefixes: Vec<KeyPrefix> = I::prefixes(cluster).into_iter().collect();
-        // The history is read once, whatever the number of kinds.
+        // With several prefixes, read the changes of the whole cluster, so that the history is read only once.
         let common = if let [only] = prefixes.as_slice() { Ok(only.clone()) } else { KeyPrefix::cluster(cluster) };
         let Ok(prefix) = common else { return Ok(()) };
 

@@ -1,8 +1,8 @@
 //! [`PodsByNode`]: an index of Pods by node, so that the cost of a request about one node depends only on the Pods of
 //! that node.
 //!
-//! The index also has each Pod's *placement id*, by which the Quilt API names it: the id in an annotation for a Pod of
-//! a Workload, and otherwise the uid of the Pod.
+//! The index also has each Pod's *placement id*, the id under which the Quilt API shows the Pod. For a Pod of a
+//! Workload, it is the annotation `quilt.sh/placement-id`; for any other Pod, it is the Pod's uid.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -194,8 +194,8 @@ mod tests {
     use super::*;
     use crate::store::parsed_objects;
 
-    /// Tries every sequence of four writes and deletions of two Pods on two nodes, also with an index that is built
-    /// later.
+    /// Equal versions of a node mean equal Pods on it. Tries every sequence of four writes and deletions of two Pods on
+    /// two nodes, also with an index that is built later.
     #[test]
     fn equal_versions_mean_equal_pods() {
         let put = |index: &mut PodsByNode, name: &str, pod: Option<(&str, u64)>| {

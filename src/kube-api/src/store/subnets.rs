@@ -44,7 +44,7 @@ impl Subnets {
     }
 
     /// Returns the indexes of all free subnets, lowest first. The sequence is endless, so it goes beyond the cluster's
-    /// range.
+    /// range for Pods.
     pub fn free(&self) -> impl Iterator<Item = u64> {
         self.gaps.iter().copied().chain(self.end..)
     }

@@ -69,7 +69,7 @@ pub fn plan(
     let record = view.get(&key)?;
     let exists = record.is_some();
 
-    // The apply has already recorded the owners of the fields.
+    // Write without a field manager, because the merge in `applied` records the owners of the fields itself.
     let tracked = ObjectWrite { field_manager: None, ..*write };
     if !exists && part == Part::Main {
         let object = applied(write, None, wanted, force)?;

@@ -1,8 +1,8 @@
 //! [`Attempts`]: the state that one request keeps while its write is planned several times.
 //!
-//! Planning is synchronous, so a plan cannot wait for a webhook. If it lacks the answer of a conversion webhook or of
-//! an admission review, it notes the question and fails. [`Attempts::run`] then fetches the answer and plans again,
-//! with the same time, generated names and uids.
+//! To *plan* a write is to compute its transaction from the current state. Planning is synchronous, so a plan cannot
+//! wait for a webhook. If it lacks the answer of a conversion webhook or of an admission review, it notes the question
+//! and fails. [`Attempts::run`] then fetches the answer and plans again, with the same time, generated names and uids.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -115,7 +115,8 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
     };
 
     let until = Instant::now() + deadline;
-    // A replica that has joined or was restored does not know the ranges of the first start, so a stored cluster wins.
+    // If the cluster is already stored, use its record: a replica that has joined or was restored does not know the
+    // address ranges of the first start.
     let view = replica.read(Consistency::Linearizable, deadline).await?;
     let stored = directory::find(&view, &id)?;
     drop(view);
@@ -263,7 +264,8 @@ pub async fn publish_ca(replica: &Replica, serving_ca_pem: &str, deadline: Durat
             let plan = |view: &View| plan_ca(view, &id, &namespace, serving_ca_pem);
             let until = Instant::now() + deadline;
             match plan_and_commit(replica, until, DryRun::Off, plan, || BootstrapError::Deadline).await {
-                // A tenant that is over its budget must not keep the other tenants from getting the CA.
+                // Go on, and return the error at the end: a tenant that is over its budget must not keep the other
+                // tenants from getting the CA.
                 Err(error @ BootstrapError::Propose(ProposeError::OverBudget(_))) => result = Err(error),
                 Err(error) => return Err(error),
                 Ok(_) => {}

@@ -100,7 +100,7 @@ pub(crate) fn tokens(writer: &Writer, view: &View, cluster: &str) -> Result<Vec<
 mod tests {
     use super::*;
 
-    /// The expected value is from Python's `hmac`.
+    /// A signature has an empty payload part. The expected value was computed with Python's `hmac`.
     #[test]
     fn signatures_are_detached() {
         assert_eq!(

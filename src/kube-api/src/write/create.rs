@@ -43,7 +43,7 @@ pub fn plan(
     let key = match write.key(&name) {
         Ok(key) => key,
         Err(problem) => {
-            // Validation has a better message for a name that cannot be part of a key.
+            // Run validation first, because it has a better message for a name that cannot be part of a key.
             admission::create(write.kind, &mut object)?;
             return Err(problem);
         }
@@ -76,7 +76,8 @@ pub(crate) fn plan_in_place(
         return Err(Problem::conflict(write.kind, write.name, "uid mismatch: the object does not exist"));
     }
 
-    // The request is authorized as an update or a patch, which is not enough for a new object.
+    // Also require the verb `create`: the request is only authorized as an update or a patch, which is not enough for a
+    // new object.
     let creation = Attributes::object("create", write.kind, write.namespace, write.name);
     let grant = authz::check(&write.writer.authorizer, view, write.cluster, write.identity, &creation)?;
 

@@ -91,7 +91,8 @@ fn compare(sensitive: &[&str], with_status: bool, old: &Value, new: &Value, sent
         }
 
         walk.is_masked = sensitive.contains(&field);
-        // A Secret's `stringData` is stored as `data`, so the manifest cannot show which stored keys it has set.
+        // For secret fields, treat every new value as sent: a Secret's `stringData` is stored as `data`, so the
+        // manifest cannot show which stored keys it has set.
         let sent = if walk.is_masked { new } else { sent };
         let members = Versions { old: old.get(field), new: new.get(field), sent: sent.get(field) };
         if field == "metadata" {
@@ -196,7 +197,7 @@ impl DiffWalk {
         }
 
         let in_list = |list: &'_ [Value], item: &Value| list.iter().position(|other| is_same(identity, other, item));
-        // The order matters in many lists, such as those of init containers and of variables.
+        // Report a new order as a change. It matters in many lists, such as those of init containers and of variables.
         if !new.iter().filter_map(|item| in_list(old, item)).is_sorted() {
             let order = |list: &[Value]| cut(&list.iter().map(|item| label(identity, item)).collect());
             let old = order(old);

@@ -116,8 +116,8 @@ impl BodyContent {
         }
     }
 
-    /// Copies the bytes, so that they no longer count in the memory pool for request bodies. Events may wait long for a
-    /// slow disk.
+    /// Copies the bytes, because the original counts against the memory limit for request bodies until it is dropped,
+    /// and an event may wait long for a slow disk.
     pub(super) fn copied(self) -> Self {
         match self {
             Self::Encoded(bytes) => Self::Encoded(Bytes::copy_from_slice(&bytes)),
@@ -151,7 +151,7 @@ fn parse_protobuf(bytes: &Bytes, kind: &Kind) -> Option<Value> {
     decoded.map(|decoded| decoded.object)
 }
 
-/// An audit event. The writer of the log renders it, so that the request does not wait for that.
+/// An audit event. The thread that writes the log renders it as JSON, so that the request does not wait for that.
 #[derive(Clone, Debug)]
 pub struct Event {
     pub(super) line: Arc<RequestFacts>,
@@ -238,7 +238,7 @@ impl Event {
         }
 
         // As in upstream, a body that was not decoded as the expected kind is only recorded if it is a patch. Any other
-        // such body may have been meant for another path.
+        // such body may have been meant for another path, so its secret fields are unknown.
         let is_understood = self.sent.is_some() || action.object.is_none() || action.verb == "patch";
         if self.decision.level >= Level::Request
             && is_understood

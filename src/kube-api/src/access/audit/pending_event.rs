@@ -168,8 +168,8 @@ impl PendingEvent {
         }
     }
 
-    /// Adds an annotation to the event. It replaces an annotation with the same key, since a write that conflicts with
-    /// another is computed again.
+    /// Adds an annotation to the event. It replaces an annotation with the same key, because a write that conflicts
+    /// with another write is computed again and then adds its annotations again.
     pub fn annotate(&self, key: &'static str, value: &str) {
         if let Some(entry) = &self.0 {
             entry.found.lock().annotations.insert(key.into(), value.to_owned());
@@ -246,7 +246,7 @@ impl PendingEvent {
     /// Keeps the body of a response while it is sent, if that is to be recorded. The body must not be compressed yet.
     pub fn keep(&self, response: Response<Body>) -> Response<Body> {
         let Some(entry) = &self.0 else { return response };
-        // A deletion is answered with a status too.
+        // Like an error, a deletion is answered with a `Status` object, which the event records.
         let is_status = response.status().as_u16() >= 400 || entry.line.action.verb == "delete";
         let is_recorded = self.level() == Level::RequestResponse && entry.line.action.verb != "watch";
         if !is_status && !is_recorded {

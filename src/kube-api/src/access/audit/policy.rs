@@ -27,8 +27,8 @@ pub(super) enum Stage {
     ResponseStarted,
     /// The response was sent, or will never be.
     ResponseComplete,
-    /// This stage is accepted because upstream's examples all have it. No event has this stage, because a panic ends
-    /// the process.
+    /// A policy may name this stage, because all of upstream's examples do. No event has this stage, because a panic
+    /// ends the process.
     Panic,
 }
 

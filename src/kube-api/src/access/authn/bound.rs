@@ -27,9 +27,9 @@ const URN: &str = "urn:quilt:bound:";
 /// of them.
 pub const GENERATIONS_MAX: usize = 8;
 
-/// Whether the expiry in Unix seconds has passed at wall time `now_secs`. The expiry is rounded down, so its own second
-/// is still valid. This only refuses the credential: wall time may be wrong, so cluster time decides when it is
-/// deleted.
+/// Whether the expiry in Unix seconds has passed at wall time `now_secs`. The expiry is rounded down, so the credential
+/// is still valid during that second. Wall time may be wrong, so it is only used to refuse the credential; cluster time
+/// decides when the credential is deleted.
 pub(crate) const fn has_passed(expires_at: u64, now_secs: u64) -> bool {
     expires_at < now_secs
 }

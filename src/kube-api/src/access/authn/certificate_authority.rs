@@ -117,7 +117,8 @@ pub(crate) fn plan_revocation(view: &View, cluster: &str) -> Result<(Vec<Compare
     let mut compares = Vec::new();
     let mut ops = Vec::new();
 
-    // A newer authority changes this record, so the transaction fails if one is created meanwhile.
+    // Creating an authority changes the record that names the one in use. So this precondition makes the transaction
+    // fail if an authority is created meanwhile.
     if let Some(in_use) = internal(cluster, IN_USE.0, IN_USE.1)
         && let Some((_, revision)) = record(view, &in_use)?
     {
@@ -227,7 +228,7 @@ impl ClientAuthority {
     }
 }
 
-/// Returns the parameters of a certificate that is valid for `secs` from now on, without a name.
+/// Returns the parameters of a certificate that is valid for `secs` from now on. Its subject name is empty.
 pub(crate) fn valid(now_secs: u64, secs: u64) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();

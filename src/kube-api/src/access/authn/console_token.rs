@@ -147,8 +147,8 @@ pub(super) fn authenticate(
     Ok(Some(authenticated))
 }
 
-/// Plans a new token. Returns the operations that store it, its text, and its expiry in Unix seconds. `principal` is
-/// the owner of `parent`.
+/// Prepares a new token without storing it. Returns the operations that store it, its text, and its expiry in Unix
+/// seconds. `principal` is the owner of `parent`.
 pub(crate) fn plan(
     replica: &Replica,
     view: &View,
@@ -168,7 +168,7 @@ pub(crate) fn plan(
     let place = record_key(&text).zip(KeyPrefix::namespace("", TENANT_RANGE_GROUP, CONSOLE_TOKENS, group).ok());
     let (key, prefix) = place.ok_or_else(|| ReadError::Storage("a digest cannot be in a key".into()))?;
 
-    // The newest tokens are kept up to the limits, which include the new token.
+    // Delete the oldest tokens that exceed the limit per parent or per group. The counts start at 1 for the new token.
     let mut ops = Vec::new();
     let mut parent_count = 1;
     let mut group_count = 1;

@@ -83,7 +83,7 @@ enum Candidate {
 struct PresentedKey {
     digest: Digest,
     method: Method,
-    /// The key of the record, if the credential is a token of the console.
+    /// The storage key of the token's record, if the credential is a login token of the web console.
     console: Option<Key>,
     /// Cluster time of the request.
     now_ms: u64,

@@ -334,8 +334,8 @@ mod tests {
         replica.shutdown().await;
     }
 
-    /// A corrupt key would otherwise be listed and published as an empty key, and its tokens would only seem to be
-    /// invalid.
+    /// Reading a corrupt key record fails. Otherwise the key would be listed and published as an empty key, and its
+    /// tokens would be refused with no sign of the corruption.
     #[tokio::test]
     async fn a_corrupt_key_is_an_error() {
         let replica = Replica::memory(ReplicaId(1)).await;

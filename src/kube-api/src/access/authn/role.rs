@@ -38,7 +38,8 @@ pub struct LimitedKey {
 }
 
 impl LimitedKey {
-    /// Returns the key as a user of the Kubernetes API. Bindings can give it more than its role.
+    /// Returns the key as a user of the Kubernetes API. RBAC bindings can give that user more rights than the key's
+    /// role.
     pub fn identity(self, guards: Vec<Compare>) -> Identity {
         Identity {
             user: format!("quilt:key:{}", self.id),
@@ -97,8 +98,8 @@ pub enum KeyKind {
     Revoked,
     /// Grants everything of its tenant, and never expires.
     Tenant,
-    /// A tenant's key with a role, an expiry or a single cluster. It is a kind of its own, which release 0.1.0 refuses:
-    /// that release would grant everything to a `Tenant` record that only has more fields.
+    /// A tenant's key with a role, an expiry or a single cluster. It is a separate kind so that release 0.1.0 refuses
+    /// the key: that release would ignore the limiting fields of a `Tenant` record and grant everything.
     Limited,
     /// Grants nothing.
     #[default]

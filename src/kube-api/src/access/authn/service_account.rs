@@ -26,7 +26,7 @@ use crate::store::cache::Cache;
 use crate::store::directory::{self, Entry};
 use crate::store::{self, Head, NODES, PODS, ResourceKind, SECRETS, SERVICE_ACCOUNTS};
 
-/// A token is accepted for this much longer in cluster time, which a replica only estimates.
+/// A token is accepted for this long after its expiry in cluster time, because a replica only estimates that time.
 const LEEWAY_MS: u64 = 5_000;
 
 /// The tokens whose signature was valid, by their text: a client sends the same token with each request. Everything
@@ -91,7 +91,7 @@ impl CachedAcceptance {
 #[derive(Clone, Debug)]
 pub(crate) struct ReviewedToken {
     pub(crate) authenticated: Authenticated,
-    /// The wanted audiences that the token is for.
+    /// Those of the audiences that the caller asked about for which the token was issued.
     pub(crate) audiences: Vec<String>,
     bound: Option<Arc<Bound>>,
 }
@@ -99,7 +99,7 @@ pub(crate) struct ReviewedToken {
 impl ServiceAccountToken {
     /// Parses a token without verifying it. Returns `None` if `text` is not a service-account token.
     pub(crate) fn parse(text: &str, now_ms: u64) -> Option<Self> {
-        // An API key has no dot, so it is not looked up and needs no lock.
+        // Only a JWT has dots. Skip the cache for other texts, such as API keys, to avoid taking its lock.
         if text.contains('.')
             && let Some(parsed) = SIGNED.get(text)
         {

@@ -249,7 +249,8 @@ mod tests {
         }
     }
 
-    /// Every cluster has its own issuer. The API of each also accepts tokens for the name that its Pods know.
+    /// Every cluster has its own issuer. The API of each also accepts the audience
+    /// `https://kubernetes.default.svc.cluster.local`, the name by which Pods know it.
     #[test]
     fn issuers_and_audiences() {
         let [built_in, other] = ["default", "c1"].map(issuer);

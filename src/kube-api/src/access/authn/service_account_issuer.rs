@@ -81,7 +81,7 @@ impl<'a> TokenIssuer<'a> {
             .map_err(|error| Problem::internal(&error.to_string()))
     }
 
-    /// Returns the plan of a write that stores the signing key if it is new, and otherwise changes nothing.
+    /// Returns a write that stores the signing key if it is new, and otherwise changes nothing. `answer` is its result.
     pub fn plan<T>(self, answer: T) -> WritePlan<T> {
         let (compares, ops) = self.claims();
         if ops.is_empty() { WritePlan::Unchanged(answer) } else { WritePlan::commit(compares, ops, answer) }

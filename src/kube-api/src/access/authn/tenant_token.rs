@@ -22,7 +22,7 @@ use crate::access::identity::CREDENTIAL_ID;
 const AUDIENCE: &str = "quilt";
 /// Longest validity.
 pub const TTL_SECS_MAX: u64 = 86_400;
-/// A token is accepted for this much longer in cluster time, which a replica only estimates.
+/// A token is accepted for this long after its expiry in cluster time, because a replica only estimates that time.
 const LEEWAY_MS: u64 = 5_000;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -84,7 +84,8 @@ impl NewTenantToken<'_> {
     }
 }
 
-/// Whether `text` has the form of a tenant token, valid or not. This replica may not know the key of a new token yet.
+/// Whether `text` has the form of a tenant token, valid or not. The signature is not checked, because this replica may
+/// not know the signing key of a new token yet.
 pub(super) fn is_tenant_token(text: &str) -> bool {
     let claims = UnverifiedToken::parse(text).and_then(|token| token.unverified_claims());
     claims.and_then(|claims| Claims::deserialize(claims).ok()).is_some_and(|claims| claims.aud == AUDIENCE)

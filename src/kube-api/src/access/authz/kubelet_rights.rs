@@ -1,9 +1,9 @@
 //! Authorizes the control plane's own requests to kubelets, such as those for logs and `exec`.
 //!
 //! A kubelet finds the user and group of a replica in the replica's certificate, and asks its cluster with a
-//! `SubjectAccessReview` whether they may send the request. The answer is built in, and is not a binding: so every
-//! cluster has it, and the group has no right at the API. No other client can show the group to a kubelet, because no
-//! signer puts it into a certificate and no `TokenReview` names it.
+//! `SubjectAccessReview` whether they may send the request. The answer is built in, and does not come from an RBAC
+//! binding: so every cluster gives it, and the group gets no rights at the Kubernetes API itself. No other client can
+//! show the group to a kubelet, because no signer puts it into a certificate and no `TokenReview` names it.
 //!
 //! The user name in that certificate contains the cluster whose Node the replica has called. That matters because any
 //! tenant can write the address of another cluster's kubelet into a Node of its own. That kubelet asks its own cluster,

@@ -91,11 +91,11 @@ impl Attributes {
         let mut name = text(&path.name);
         let mut node = String::new();
 
-        // An invalid parameter is refused once the request is authorized.
+        // Ignore an invalid `watch` parameter here. It is refused later, once the request is authorized.
         let watches = watches(method, path, query).unwrap_or(false);
         let verb = verb(method, !name.is_empty(), watches).unwrap_or_default();
 
-        // A list whose field selector names one object needs access to no other.
+        // If the field selector of a list names one object, authorize the request for that name only.
         if name.is_empty()
             && matches!(verb, "list" | "watch" | "deletecollection")
             && let Some(Ok(selector)) = query.get("fieldSelector").map(FieldSelector::parse_any)
@@ -151,7 +151,7 @@ pub(crate) fn verb(method: &Method, names_object: bool, watches: bool) -> Option
 
 /// Whether `identity` may do everything in `cluster`, whatever roles there are.
 pub(crate) fn is_unlimited(identity: &Identity, cluster: &Cluster) -> bool {
-    // External login services may name any group, so the group counts only with a tenant's own credential.
+    // External login services may name any group, so `TENANT_ADMINS` counts only with a tenant's own credential.
     let is_tenant = identity.kind == IdentityKind::Tenant && identity.is_in(TENANT_ADMINS);
     identity.kind == IdentityKind::ControlPlane
         || identity.scope.covers(cluster) && (is_tenant || identity.is_in(MASTERS))
@@ -273,7 +273,7 @@ pub(crate) fn read_roles<T>(
 }
 
 /// Reads an index. `view` may include operations that are not committed yet. They are left out here, because all
-/// requests share the index.
+/// requests share the index and must only see committed state.
 fn read_index<I: Index, T>(
     indexes: &Indexes<I>,
     view: &View,

@@ -25,8 +25,8 @@ const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 const LEADERLESS_MS: u64 = 1_000;
 /// The pause before the leader is asked again for tokens that other replicas may give back.
 const RETRY: Duration = Duration::from_millis(100);
-/// The most such retries of one request. They take longer than two periods of `RENEW_EVERY`, within which the leader
-/// has asked all other replicas to return their tokens.
+/// The most such retries of one request. Together they take longer than two periods of `RENEW_EVERY`, within which the
+/// leader has asked all other replicas to return their tokens.
 const RETRIES_MAX: u32 = 12;
 /// How long a user is refused after the retries have run out.
 const PAUSE_MS: u64 = 1_000;
@@ -62,8 +62,8 @@ impl RequestBudgets {
         let hasher = RandomState::new();
         Self {
             replica,
-            // Every process has other keys for its hashes, so this is a random id. It has 53 bits, which every JSON
-            // parser reads exactly.
+            // `RandomState` is seeded differently in every process, so this is a random id. It has 53 bits, which every
+            // JSON parser reads exactly.
             process: hasher.hash_one("process") >> 11,
             hasher,
             shards: std::array::from_fn(|_| Mutex::default()),
@@ -105,8 +105,8 @@ impl RequestBudgets {
             let now_ms = self.replica.cluster_time_ms();
             self.with_share(budget, limit, |share| share.settle(&report, &grant, now_ms));
 
-            // The leader also grants nothing if the window has ended by this replica's clock, but not yet by the
-            // leader's.
+            // Retry after a pause if other replicas may still give tokens back (`wait`), or if the leader has granted
+            // nothing because the window has ended by this replica's clock, but not yet by the leader's.
             if grant.granted == 0 && (grant.wait || grant.ends_ms <= now_ms) {
                 retries += 1;
                 if retries > RETRIES_MAX {
@@ -211,8 +211,8 @@ impl RequestBudgets {
         }
     }
 
-    /// Returns the reports of the budgets with news, and whether any budget is in use. Forgets the budgets whose window
-    /// has ended.
+    /// Returns a report for each budget for which `has_news` finds something to tell the leader, and whether any budget
+    /// is in use. Forgets the budgets whose window has ended.
     fn collect_reports(&self, has_news: fn(&Share, u64) -> bool) -> (Vec<BudgetReport>, bool) {
         let now_ms = self.replica.cluster_time_ms();
         let mut reports = Vec::new();
@@ -220,7 +220,8 @@ impl RequestBudgets {
 
         for shard in &self.shards {
             shard.lock().retain(|budget, entry| {
-                // A request that asks for tokens reports as well.
+                // Make no report for a budget while a request asks the leader for its tokens, because that request
+                // sends one.
                 let is_asking = Arc::strong_count(&entry.asking) > 1;
                 if !is_asking && has_news(&entry.share, now_ms) {
                     reports.push(entry.share.report(budget, entry.window_ms, false));

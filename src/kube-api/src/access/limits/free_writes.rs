@@ -9,9 +9,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 const WINDOW_MS: u64 = 60_000;
-/// The free bytes of a user in one window. Leader election takes a thirtieth of them.
+/// The free bytes of a user in one window. A client that renews a Lease for leader election uses a thirtieth of them.
 const BYTES_MAX: usize = 1 << 20;
-/// The least that any write counts.
+/// A smaller write counts as this many bytes.
 const BYTES_MIN: usize = 1 << 10;
 
 #[derive(Debug, Default)]

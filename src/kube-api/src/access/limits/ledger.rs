@@ -67,7 +67,7 @@ impl Ledger {
     /// Records a report, and grants tokens if it asks for some.
     pub(super) fn report(&mut self, process: u64, report: &BudgetReport, now_ms: u64) -> BudgetGrant {
         if now_ms >= self.cleaned_ms.saturating_add(CLEAN_EVERY_MS) {
-            // Late reports of a window that has just ended are still recognized.
+            // Keep a window for a while after its end, so that late reports for it are still recognized.
             self.windows.retain(|_, window| window.ends_ms.saturating_add(CLEAN_EVERY_MS) > now_ms);
             self.cleaned_ms = now_ms;
         }
@@ -85,7 +85,8 @@ impl Ledger {
 
         let window = self.windows.entry(report.budget.clone()).or_default();
         if window.ends_ms <= now_ms {
-            // A window that was begun under an earlier leader, or without one, goes on.
+            // Begin a window. If the replica reports one that was begun under an earlier leader, or without a leader,
+            // continue that window instead.
             window.ends_ms = if is_running { report.ends_ms.min(longest) } else { longest };
             for share in &mut window.shares {
                 share.spent = 0;
@@ -104,8 +105,8 @@ impl Ledger {
             return window.grant(process, report, now_ms, now_ms >= self.learned_ms);
         }
 
-        // A newer report has overtaken this one, or it was sent twice. The reply must change nothing, and lets the
-        // replica ask again.
+        // A newer report has overtaken this one, or it was sent twice. Grant nothing and repeat the report's own
+        // values, so that the reply changes nothing on the replica. `wait` makes the replica ask again.
         BudgetGrant { ends_ms: report.ends_ms, spent: report.spent, wait: report.wants, ..BudgetGrant::default() }
     }
 }

@@ -68,7 +68,7 @@ const WATCHES: PoolSpec = PoolSpec {
 pub struct Limits {
     replica: Replica,
     settings: RwLock<Arc<Settings>>,
-    /// When the settings are read next, in cluster time.
+    /// When the settings are read next, by the clock of the replicated state.
     read_at_ms: AtomicU64,
     budgets: RequestBudgets,
     queue: Arc<SeatQueue>,

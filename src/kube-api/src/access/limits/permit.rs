@@ -33,7 +33,7 @@ use crate::store::directory;
 
 /// The number of digits of a key's digest that distinguish the keys of a tenant.
 const KEY_DIGITS: usize = 16;
-/// The index of the name among the parts of a record's key.
+/// The index of the name among the parts of a record's storage key, which are separated by zero bytes.
 const NAME_PART: usize = 4;
 
 /// The facts about a request that the limits need.
@@ -141,7 +141,8 @@ impl Limits {
         } else {
             let goes_first = Settings::exempts(identity) || Settings::is_system(identity);
             let waiting = SeatRequest {
-                // More clusters or users give a tenant no larger share of a replica.
+                // Seats are shared by tenant first, so more clusters or users give a tenant no larger share of a
+                // replica.
                 tenant: tenant.map_or_else(Holder::anonymous, Holder::tenant),
                 user: (!goes_first).then(|| Holder::tenant(user)),
                 seats: count_seats(demand.class),
@@ -234,8 +235,9 @@ impl Limits {
     }
 }
 
-/// Returns the seats that a request takes. Reads use a CPU all the time, and lists for long. The lists of one tenant
-/// must never use all CPUs, or other requests would wait for each of their chunks.
+/// Returns the seats that a request takes. A read keeps a CPU busy while it runs, and a list does so for long. So a
+/// list takes many seats: if the lists of one tenant used all CPUs, other requests would wait while each chunk of those
+/// lists is produced.
 const fn count_seats(class: Class) -> usize {
     match class {
         Class::List => 64,

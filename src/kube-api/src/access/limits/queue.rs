@@ -43,8 +43,8 @@ pub(super) struct SeatQueue {
 #[derive(Clone, Debug)]
 pub(super) struct SeatRequest {
     pub(super) tenant: Holder,
-    /// The user. `None` for system identities, which do not wait for other users of their tenant, because the cluster
-    /// would stop working.
+    /// The user. `None` for system identities such as nodes, which do not queue behind other users of their tenant,
+    /// because the cluster would stop working if they did.
     pub(super) user: Option<Holder>,
     pub(super) seats: usize,
     /// The most requests of a user that may wait.

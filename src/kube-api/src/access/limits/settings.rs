@@ -25,7 +25,8 @@ const ON_EVERY_NODE: [&str; 3] =
     ["system:kube-proxy", "system:node-problem-detector", "system:serviceaccount:kube-system:kube-proxy"];
 /// The limit of open watches is multiplied by this number for such components. Each kube-proxy has four watches.
 const ON_EVERY_NODE_WATCHES: u32 = 20;
-/// The names of the budgets that do not come from a rule.
+/// The names of the budgets that do not come from a rule. A budget is the number of requests that a user may send in
+/// one window of time.
 const BUDGETS: [&str; 6] = ["list", "get", "write", "delete", "nodes", "controllers"];
 const RULES_MAX: usize = 100;
 const NAMES_MAX: usize = 100;
@@ -329,7 +330,8 @@ mod tests {
         assert!(!Settings::exempts(&user("system:apiserver", "dev")), "a tenant can issue a certificate for any user");
     }
 
-    /// Rules still come first, and a limit of a class that was raised above the limit of controllers stays.
+    /// Administrators have the limit of controllers. Rules still come first, and where an operator has raised the limit
+    /// of a class above that of controllers, the higher limit applies.
     #[test]
     fn administrators_have_the_limit_of_controllers() {
         let namespaces = BTreeSet::from(["ci".into()]);

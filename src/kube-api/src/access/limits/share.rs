@@ -149,7 +149,7 @@ impl Share {
             self.drop_tokens();
         }
 
-        // Tokens may have been spent since the report.
+        // The grant counts only what was spent up to the report, so add the tokens that were spent since.
         let since = self.spent.saturating_sub(sent.spent);
         self.spent = grant.spent.saturating_add(since);
         self.reported = grant.spent;

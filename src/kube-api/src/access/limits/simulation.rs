@@ -260,7 +260,7 @@ proptest! {
         delays_ms in prop::collection::vec(0..40_u64, 1..20),
     ) {
         let mut simulation = Simulation::new(limit, delays_ms);
-        // A new leader grants single tokens at first.
+        // Send the first request after 2 s, because a new leader grants only single tokens at first.
         let mut at_ms = 2_000;
         for (pause_ms, replica) in &requests {
             at_ms += pause_ms;

@@ -46,8 +46,8 @@ const BINDING: [&str; 8] = [
 /// Annotations with which the control plane counts and dates changes.
 const COUNTERS: [&str; 3] =
     ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation", UPDATED_AT];
-/// Annotations that are messages between users and the node of a claim, such as a request for a backup. No restore
-/// takes them back.
+/// Annotations that are messages between users and the node of a claim, such as a request for a backup. A restore never
+/// resets them to their earlier values.
 const MESSAGES: [&str; 3] = [REQUEST, STATUS, USED];
 /// The metadata that does not count as written by users.
 const OWN_METADATA: [&str; 6] =
@@ -125,7 +125,7 @@ pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
         NAMESPACES => &[&["spec"]],
         SERVICES if has_address(object) && has_address(current) => &[&["spec", "clusterIP"], &["spec", "clusterIPs"]],
         CLAIMS => &[&["spec", "volumeName"], &["spec", "storageClassName"]],
-        // With its earlier reclaim policy, a released volume might be deleted at once.
+        // Keep the current reclaim policy too: with its earlier policy, a released volume might be deleted at once.
         VOLUMES if field::text(current, &["status", "phase"]) == Some("Released") => {
             &[&["spec", "claimRef"], &["spec", "persistentVolumeReclaimPolicy"]]
         }
@@ -146,7 +146,7 @@ pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
         field::keep(object, current, &["metadata", field]);
     }
 
-    // The status stays, and so do the owners of its fields.
+    // The current status stays, so keep the entries of `managedFields` that own its fields too.
     let records = owners::combine_records(object, current);
     field::set_or_remove(object, &owners::RECORDS, records);
 
@@ -154,7 +154,8 @@ pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
     keep_annotations(object, current, &COUNTERS);
     keep_annotations(object, current, &MESSAGES);
 
-    // Without this annotation, the node would create a lost directory again, empty.
+    // Keep the annotation that says that the directory was created. Without it, the node would create a lost directory
+    // again, empty.
     if field::get(current, &["metadata", "annotations", CREATED]).is_some() {
         keep_annotations(object, current, &[CREATED]);
     }
@@ -243,7 +244,7 @@ fn goes_with_claim(volume: &Value) -> bool {
 }
 
 /// Prepares an object for its creation, in place of `current` if there is one. Removes its status and its uid where the
-/// new object must not reuse them. Returns a note for the plan.
+/// new object must not reuse them. Returns a note to show the user beside this object.
 pub(super) fn to_new(
     draft: &mut Draft,
     cluster: &Cluster,
@@ -294,7 +295,7 @@ pub(super) fn to_new(
         // cluster.
         other if rules::is_custom(other) => {
             if has_status(kind) {
-                // The generation starts anew.
+                // The new object's generation starts anew, so the old `observedGeneration` would be wrong.
                 field::remove(object, &["status", "observedGeneration"]);
             }
             (true, None)
@@ -378,12 +379,12 @@ pub(super) fn forget_binding(claim: &mut Value) {
 }
 
 /// Binds a claim that is created again to its former volume, if that still has the data, and otherwise prepares it for
-/// a new volume. Returns whether the claim is bound, and a note for the plan.
+/// a new volume. Returns whether the claim is bound, and a note to show the user.
 fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, Option<Note>), Problem> {
     if let Some(named) = rules::volume_of(key, claim)
         && let Some(mut volume) = find_intact_volume(draft, &named)?
     {
-        // If the restore creates the volume too, nothing is known about its data.
+        // If the restore creates the volume too, nothing is known about its data, so there is no note.
         let is_away = find_lost_node(&draft.view, &named, &volume)?.is_some();
         let note = if draft.view.is_pending(&named) {
             None
@@ -408,8 +409,8 @@ fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, 
         }
     }
 
-    // The claim needs a new uid, because provisioners name storage after it. The old storage may be in deletion, or
-    // belong to the original of a clone.
+    // The claim needs a new uid, because provisioners name storage after it. The storage with the old name may be in
+    // deletion or, if this cluster is a clone, belong to the original cluster.
     field::remove(claim, &UID);
     let was_bound = is_bound(claim);
     if was_bound {

@@ -288,7 +288,8 @@ impl ConsequenceSearch<'_> {
     }
 
     /// Suspects a claim that garbage collection has deleted because an operator had deleted one of its owners. The
-    /// suspicion names the operator's write: restored alone, the claim would lack its owner.
+    /// suspicion names the operator's deletion of that owner, because the claim would lack its owner if it were
+    /// restored alone.
     fn suspect_collected_claim(
         &self,
         consequences: &mut Consequences,

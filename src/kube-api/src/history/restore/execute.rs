@@ -1,5 +1,5 @@
-//! Executes a request for a restore: finds its source and its scope, plans it, and commits the plan unless it is a dry
-//! run.
+//! Executes a request for a restore: finds its source and its scope, makes its *plan* (the list of all its writes), and
+//! commits the plan unless the request is a dry run.
 //!
 //! A dry run returns an id with a digest of its plan. A request that names this id fails if its own plan differs, and
 //! takes effect only once. A restore that is too large for one transaction is *staged*: its plan is stored, and the
@@ -67,8 +67,8 @@ pub(super) async fn execute(
     let cluster = caller.cluster.id.as_str();
     let shown = body.plan.as_deref().map(parse_id).transpose()?.map(|(source, _)| source);
 
-    // A repeated request gets the first report. This check comes first, because the source may have left the history
-    // since.
+    // If this plan was already executed, return the report of that execution. This check comes first, because the
+    // revision of the source may have been compacted away since.
     if let Some(id) = &body.plan
         && let Some(receipt) = Receipt::find(&view, cluster, id)?
     {

@@ -68,7 +68,8 @@ impl Finisher {
     async fn finish_restores(&mut self, writer: &Arc<Writer>) {
         let mut turns = BatchTurns::default();
         let mut batches = FuturesUnordered::new();
-        // The first check reads every cluster, and must not compete with the requests that have waited for a leader.
+        // Delay the first check: it reads every cluster, and would compete with the requests that have waited for a
+        // leader.
         let mut next_check = Instant::now() + CHECK_INTERVAL;
 
         loop {
@@ -90,7 +91,8 @@ impl Finisher {
                 }
                 Some((tenant, id, outcome)) = batches.next() => {
                     turns.end_turn(&tenant);
-                    // After a failure, the cluster waits for the next check.
+                    // Queue the cluster's next batch, unless this one failed or proposed nothing. The cluster then
+                    // waits for the next check.
                     let has_proposed = self.note_outcome(&id, outcome);
                     if has_proposed {
                         turns.add_cluster(&tenant, &id);
@@ -214,8 +216,8 @@ async fn plan_batch(
         let action = step.action;
         let mut notes = Vec::new();
         if let Err(problem) = plan_step(&mut draft, &attempts, cluster, step, &mut notes) {
-            // A step is skipped only for a problem of its own object. If the state cannot be read, the whole batch
-            // fails here.
+            // A step is skipped only for a problem of its own object. So read the key again: if the state cannot be
+            // read, the whole batch fails here.
             view.get(&key)?;
             let counted = match action {
                 Some(action) => count_of(&mut report.counts, action),
@@ -289,7 +291,8 @@ fn plan_step(
             if sets_finalizers {
                 field::set_or_remove(&mut object, &FINALIZERS, finalizers);
             }
-            // An update of a CustomResourceDefinition adds to the stored versions in its status.
+            // Keep the live status, except for a CustomResourceDefinition, whose update adds to
+            // `status.storedVersions`.
             if adapt::has_status(&kind) && resource_of(&key) != DEFINITIONS {
                 field::keep(&mut object, live, &["status"]);
             }

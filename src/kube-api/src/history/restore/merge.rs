@@ -123,8 +123,8 @@ impl Merger {
         for (name, own) in own_names.iter().zip(own.into_iter().map(Some)).chain(others) {
             let [old, new] = [&old_items, &new_items].map(|items| items.get(name).copied());
             self.path.extend(["[", name, "]"]);
-            // If one side has removed an item and the other has changed it, merging would leave only a fragment of the
-            // item.
+            // If one side has removed an item and the other has changed it, report a conflict, because merging would
+            // leave only a fragment of the item.
             let is_removed_by_one = old.is_some() && own.is_none() != new.is_none();
             let item = if is_removed_by_one && own.as_ref() != old && new != old {
                 self.note_conflict();

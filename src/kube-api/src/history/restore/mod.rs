@@ -163,8 +163,8 @@ const fn count_of(counts: &mut Counts, action: Action) -> &mut usize {
     }
 }
 
-/// Adds an entry to the `incomplete` of a report, its list of what did not come back. The last entry that fits says
-/// that there are more.
+/// Adds an entry to the `incomplete` of a report, its list of what was not restored. When the list is full, its last
+/// entry says that there are more.
 fn add_incomplete(incomplete: &mut Vec<String>, object: &str, why: &str) {
     if incomplete.len() < INCOMPLETE_MAX - 1 {
         incomplete.push(format!("{object}: {why:.600}"));

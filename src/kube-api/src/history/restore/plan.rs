@@ -80,7 +80,8 @@ pub(super) struct RestorePlan {
     /// The number of refused objects.
     pub(super) refused: usize,
     pub(super) draft: Draft,
-    /// The same writes as in `draft`, for the case that they are too many for one transaction.
+    /// The same writes as in `draft`, one step for each object. They are used if the writes are too many for one
+    /// transaction.
     pub(super) steps: Vec<Step>,
     /// Whether a claim gets another volume. Such a switch has no steps, since it has to be one transaction.
     pub(super) has_switch: bool,
@@ -106,7 +107,7 @@ pub(super) fn plan(task: &RestoreTask, view: &View, authorized: &Authorized) -> 
         return Ok(first.plan);
     }
 
-    // A refused object may have left a part of its writes in the first draft.
+    // Discard the first plan and start again, because a refused object may have left a part of its writes in it.
     drop(first.plan);
     Ok(plan_without(task, view, authorized, first.waiting)?.plan)
 }

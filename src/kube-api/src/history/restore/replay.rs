@@ -25,7 +25,7 @@ use crate::history::unparsed::CommonParts;
 use crate::http::problem::Problem;
 use crate::write::metadata;
 
-/// Further conflicts of one object are not listed.
+/// The most conflicts that are listed for one object.
 const CONFLICTS_MAX: usize = 100;
 /// The most writes of one step that are searched for the cause of a conflict. In a longer step, the last write is
 /// blamed.
@@ -139,7 +139,7 @@ pub(super) fn replay(
     let changes = read_changes(view, key, after)?;
     let steps = group_into_steps(&changes, is_left_out);
 
-    // Large parts that all versions share are never parsed.
+    // Find the large parts that all versions share, so that they are never parsed.
     let mut records = std::iter::once(after)
         .chain(steps.iter().map(|step| step.last))
         .filter_map(|at| view.at(at).and_then(|past| past.get(key)).transpose());
@@ -376,7 +376,8 @@ fn apply_step(
     let is_restore = step.role == WriteRole::Restore;
     match (&mut *object, old, new) {
         (Some(own), None, Some(new)) => {
-            // A restore gives Pods and claims a new uid, and may give a new uid to an otherwise unchanged object.
+            // Another uid is no conflict if a restore has created the object: a restore gives Pods and claims a new
+            // uid, and may give a new uid to an otherwise unchanged object.
             let is_renewed = is_restore && (matches!(resource_of(key), PODS | CLAIMS) || own.part == new.part);
             if own.uid != new.uid && !is_renewed && !rules::is_default_account(key) {
                 return Ok(Some("has created it again".into()));

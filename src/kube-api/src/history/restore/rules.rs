@@ -40,7 +40,8 @@ pub(super) const FINALIZERS: [&str; 2] = ["metadata", "finalizers"];
 pub(super) const OWNERS: [&str; 2] = ["metadata", "ownerReferences"];
 pub(super) const UID: [&str; 2] = ["metadata", "uid"];
 
-/// The resources that are never restored, because their objects describe a moment, a machine or a credential.
+/// The resources that are never restored, because their objects describe a short-lived state, a machine or a
+/// credential.
 const LEFT_OUT: [Resource<'_>; 10] = [
     ("", "componentstatuses"),
     ("", "events"),
@@ -127,9 +128,9 @@ pub(super) fn is_left_out(key: &Key, object: &Value) -> bool {
     }
 }
 
-/// Whether the object is a revision or a run of its controller, such as the ReplicaSet of a Deployment. These come back
-/// together with a deleted controller. An existing controller manages them itself, so a Deployment rolls back by its
-/// own strategy.
+/// Whether the object is a revision or a run of its owner, such as the ReplicaSet of a Deployment or the Job of a
+/// CronJob. Such objects are restored only together with a deleted owner. An owner that still exists manages them
+/// itself, so a Deployment rolls back by its own strategy.
 pub(super) fn is_derived(key: &Key, object: &Value) -> bool {
     matches!(resource_of(key), JOBS | ("apps", "replicasets" | "controllerrevisions")) && controller(object).is_some()
 }

@@ -327,7 +327,8 @@ impl<'a> Selection<'a> {
     fn add_dependents(&mut self, target: &View) -> Result<(), Problem> {
         let mut open = Vec::new();
         for key in self.objects.keys() {
-            // A request with `only` is the second part of a restore, whose first part has created the owners again.
+            // With `only`, also follow owners that exist: such a request is the second part of a restore, whose first
+            // part has created the owners again.
             if !self.scope.only.is_empty() || is_gone(target, key)? {
                 open.push(key.clone());
             }
@@ -377,7 +378,8 @@ impl<'a> Selection<'a> {
             }
 
             let Some(object) = self.load(target, &key)? else { continue };
-            // An object that the caller may not read in the source is not selected, although it may be there.
+            // Check the permission in the source too: an object that the caller may not read there is not selected even
+            // if the source has it, and must not be taken for one that the source lacks.
             if self.may_read(self.source, &key)? && (self.scope.names(&key) || rules::is_pruned(&key, &object)) {
                 surplus.push(key);
             }

@@ -50,11 +50,12 @@ pub(super) struct Step {
     place: [String; 4],
     /// `None` for an unchanged object.
     pub(super) action: Option<Action>,
-    /// The fingerprint of the version that the plan has seen, or `None` if the object was gone.
+    /// The fingerprint of the object as it was when the restore was planned, or `None` if the object was gone.
     pub(super) seen: Option<String>,
     /// The object to write. It is kept as text, which takes a fraction of the memory of a parsed value.
     object: Box<RawValue>,
-    /// Whether this step belongs in the same batch as the step before it.
+    /// Whether this step must be in the same batch as the step before it, so that no controller creates another object
+    /// in its place meanwhile.
     #[serde(skip)]
     follows_at_once: bool,
     /// Whether controllers may delete the object before this step is written, because its Namespace,
@@ -251,7 +252,7 @@ fn pack_batch(steps: &mut Peekable<impl Iterator<Item = Step>>) -> Result<Vec<u8
     }) {
         let start = text.len();
         serde_json::to_writer(&mut text, &step).map_err(record_error)?;
-        // A step that the leader could not parse would never be written, so it is refused now.
+        // Parse the step back, and refuse the restore now if that fails: the leader could never write such a step.
         stored_json::parse::<Value>(&text[start..]).map_err(record_error)?;
         count += 1;
     }

@@ -26,7 +26,8 @@ use crate::store::record;
 const CONFLICTS_MAX: usize = 1_000;
 /// The most notes about deletions that probably have nothing to do with the command.
 const SUSPICIONS_MAX: usize = 20;
-/// Writing another object can change the status of these resources, whatever permissions the user has for them.
+/// A write of another object can change the status of these resources as a side effect, even if its user has no
+/// permission for them.
 const CHARGED: [Resource<'_>; 2] = [("", "resourcequotas"), ("policy", "poddisruptionbudgets")];
 
 /// A request to undo one command.
@@ -46,7 +47,7 @@ pub(super) struct Findings {
     pub(super) conflicts: Vec<String>,
     /// The number of conflicts that even `force` cannot resolve, plus the number of claims that lack their data.
     pub(super) missed: usize,
-    /// The objects that do not come back, although they are no conflict.
+    /// The objects that are not restored, for a reason other than a conflict.
     pub(super) incomplete: Vec<String>,
     pub(super) unchanged: usize,
     pub(super) notes: Vec<String>,
@@ -277,7 +278,8 @@ impl Undo {
             own.is_some_and(|own| own.contains(&revision)) || cascade.is_some_and(is_carried_on)
         })?;
 
-        // The command has changed only the status of this object, as when it has raised the usage of a ResourceQuota.
+        // There is nothing to undo if the command has changed only the status of this object, as when it has raised the
+        // usage of a ResourceQuota.
         if cascade.is_none() && !replayed.had_effect {
             return Ok(Some(Replayed::default()));
         }

@@ -53,7 +53,7 @@ impl Code {
     /// Whether a newer state could lead to another answer, so that the check that refused the request has to be
     /// repeated on a linearizable view.
     pub const fn rests_on_state(self) -> bool {
-        // A used idempotency key stays used.
+        // `IdempotencyKeyReused` is in this list because a used idempotency key stays used.
         !matches!(
             self,
             Self::Internal
@@ -168,7 +168,8 @@ impl Envelope {
 
         let cause = status.details.as_ref().and_then(|details| details.causes.first());
         let code = match status.reason {
-            // Admission forbids an object. The client of a Quilt route only sent a value that led to it.
+            // `Forbidden` here means that admission has refused an object. The client of a Quilt route did not send
+            // that object, only a value that led to it, so it gets a validation error.
             Some(Reason::Invalid | Reason::Forbidden) => Code::ValidationFailed,
             Some(Reason::Unauthorized) => Code::Unauthorized,
             Some(Reason::NotFound | Reason::Gone | Reason::Expired) => Code::NotFound,

@@ -322,19 +322,20 @@ fn log_shown_cause(status: &Status) {
 
 /// Logs why a request gets a 500. The span of the request adds its id.
 fn log_cause(status: &Status) {
-    // If the request has exceeded its limit of memory or CPU time, this error is only a consequence. The client gets
-    // the error about that limit instead.
+    // Log nothing if the request has exceeded its limit of memory or CPU time, because this error is then only a
+    // consequence. The client gets the error about that limit instead.
     if quilt_shares::allowance::charge().is_err() {
         return;
     }
 
     if status.reason == Some(Reason::WebhookFailed) {
-        // The first part names the webhook. The rest has its URL and its response, which may quote a Secret.
+        // Log only the first part of the message, which names the webhook. The rest has its URL and its response, which
+        // may quote a Secret.
         let cause = status.message.trim_start_matches("Internal error occurred: ");
         let cause = cause.split(": ").next().unwrap_or_default();
         tracing::warn!(cause = clip(cause), "a webhook failed");
     } else if status.decided.is_some() {
-        // The webhook has chosen the message, which may quote the values of a Secret.
+        // Do not log the message: the webhook has chosen it, and it may quote the values of a Secret.
         tracing::info!("a webhook denied the request with the code 500");
     } else {
         tracing::error!(cause = clip(&status.message), "internal error");

@@ -39,7 +39,8 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     let lead = |_| async move {
         let mut checker = Checker::default();
         loop {
-            // The first check reads every cluster, and must not compete with the requests that have waited for a leader.
+            // Sleep before the first check too: it reads every cluster, and would compete with the requests that have
+            // waited for a leader.
             tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(cause) = checker.run_round(writer).await {
                 tracing::debug!(%cause, "reading the clusters failed and is retried");
@@ -118,8 +119,8 @@ impl LastChecks {
             return Ok(());
         }
 
-        // The plan is tried on the local view first, because finding nothing to write in a commit would cost a
-        // linearizable read.
+        // Check on the local view first whether there is something to write, because finding that out during a commit
+        // would cost a linearizable read.
         let plan = |view: &View| plan_config_maps(writer, view, cluster, ca_pem, now);
         if matches!(plan(view)?, WritePlan::Commit(_)) {
             Attempts::new(writer).commit_own(WRITE_DEADLINE, plan).await?;
@@ -135,7 +136,8 @@ impl LastChecks {
             let options = DeleteOptions::from_document(&json!({}))?;
 
             let plan = |view: &View| {
-                // The expiration of the token may have been extended meanwhile.
+                // Do not delete a Secret that has changed meanwhile: the expiration of its token may have been
+                // extended.
                 if view.revision_of(&key)? != expired {
                     return Ok(WritePlan::Unchanged(()));
                 }

@@ -85,7 +85,7 @@ async fn list_kubelets(api: &Api, cluster: &str) -> Result<Vec<String>, ReadErro
     tokio::task::yield_now().await;
     let view = api.replica.own_view();
     let Some(prefix) = NODES.prefix(cluster) else { return Ok(found) };
-    // In a cluster that has issued no certificate, no kubelet can have a valid one.
+    // Skip a cluster that has no certificate authority, since none of its kubelets can have a valid certificate.
     if certificates(&view, cluster)?.is_empty() {
         return Ok(found);
     }
@@ -165,8 +165,8 @@ impl Kubelet {
         let Some(usage) = meter.record(&node, self.own_pods(scrape)?) else { return Ok(()) };
 
         let usage = vec![ReportedUsage { cluster: self.cluster.clone(), node: self.node.clone(), usage }];
-        // This request also carries the heartbeats of agents, but none is added here: only the kubelet itself can show
-        // that it reaches the control plane.
+        // This type of request also carries the heartbeats of agents. None is added for the kubelet, because a
+        // successful scrape does not show that the kubelet can reach the control plane.
         let report = HeartbeatsRequest { usage, ..HeartbeatsRequest::default() };
         let _not_leading = self.api.replica.request_leader(&report, TIMEOUT).await;
         Ok(())

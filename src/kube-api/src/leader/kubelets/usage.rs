@@ -7,8 +7,8 @@ use quilt_proto::usage::{ContainerUsage, NodeUsage, PodUsage};
 
 use super::metrics::{CpuTime, Values};
 
-/// A new container is measured from its start, if the time since then is in this range, about one scrape interval. The
-/// first seconds alone say little.
+/// A new container is measured from its start, if the time since then is in this range, about one scrape interval. A
+/// shorter time would say little about its usage.
 const FIRST_WINDOW_MS: std::ops::RangeInclusive<u64> = 10_000..=60_000;
 /// The highest CPU usage, which is a million CPUs. Sums of higher values could overflow.
 const CPU_NANO_MAX: f64 = 1e15;
@@ -43,7 +43,7 @@ impl Reading {
         let Values { cpu, started, .. } = *values;
         let cpu = cpu?;
 
-        // After a restart the count begins again.
+        // Ignore the earlier reading after a restart, when the counter of CPU time begins again at zero.
         let before = before.filter(|before| before.started == started && before.cpu.seconds <= cpu.seconds);
         let since = match before {
             // A kubelet measures at its own pace, and may answer twice with the same values.
@@ -66,7 +66,8 @@ impl Reading {
 impl UsageMeter {
     /// Takes the values of a scrape. Returns `None` until the node has two measurements.
     ///
-    /// A Pod is left out unless all of its containers have values: the autoscaler would take a part for the whole.
+    /// A Pod is left out unless all of its containers have values: the autoscaler would take the usage of some
+    /// containers for that of the whole Pod.
     pub(super) fn record(&mut self, node: &Values, pods: Pods) -> Option<NodeUsage> {
         let kib = |values: &Values| values.memory_bytes.map(|bytes| (bytes / 1024.0) as u64);
         let before = std::mem::take(&mut self.containers);

@@ -113,7 +113,8 @@ fn authority_pem(root: &RootKey, cluster: &str) -> Result<String, rcgen::Error> 
 /// Adds the headers that name a user.
 pub(super) fn name_user(headers: &mut HeaderMap, identity: &Identity) -> Result<(), String> {
     let mut add = |name: &str, value: &str| {
-        // A server would drop surrounding spaces, and take the rest for another user or group.
+        // Refuse a value with surrounding spaces: a server would drop them, and take the rest for another user or
+        // group.
         if value.trim() != value {
             return None;
         }

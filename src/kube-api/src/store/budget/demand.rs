@@ -113,8 +113,8 @@ impl<'a> Puts<'a> {
         }
     }
 
-    /// Returns the usage of the clusters that the transaction enters into the directory of clusters. The first objects
-    /// of such a cluster are stored before its entry, and count for the tenant from now on.
+    /// Returns the usage of the clusters whose own record the transaction creates. The first objects of a cluster are
+    /// stored before that record, and count for the tenant only from now on.
     pub(super) fn adopted(&self, ledger: &Ledger) -> Amounts {
         let mut sum = Amounts::default();
         let clusters = self.0.iter().filter_map(|put| ledger.clusters.get(listed_cluster(&put.key)?));
@@ -227,7 +227,7 @@ impl Demand {
         } else if is_terminating(&put.key, &previous.value) {
             Reserve::Deletions
         } else {
-            // The update begins a deletion. That happens once in the life of an object, so it needs no limit.
+            // The update begins a deletion. That happens once in the life of an object, so it draws on no reserve.
             self.deletes = true;
             return;
         };

@@ -2,6 +2,8 @@
 //!
 //! The ledger also follows the records of the *tenant range*, the keys that belong to no cluster. They say which tenant
 //! owns a cluster, and what each tenant's budget is.
+//!
+//! A tenant's *baseline* is the size in bytes from which the limits on its writes beyond the budget are computed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{AddAssign, Neg, SubAssign};

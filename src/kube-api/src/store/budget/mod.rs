@@ -93,7 +93,8 @@ impl Budgets {
     /// least an equal part.
     pub fn finished_pods_share(&self, cluster: &str) -> Option<usize> {
         let ledger = self.ledger.lock();
-        // During the count, the tenant's budget may not have been read yet.
+        // Report no limit while the stored records are still being counted: the tenant's budget may not have been read
+        // yet.
         if !ledger.is_enforced || !*self.is_counted.borrow() {
             return None;
         }
@@ -122,7 +123,8 @@ impl Budgets {
         if !ledger.is_enforced {
             return Ok(None);
         }
-        // The operator is creating or undeleting this tenant, whose budget comes in the same transaction.
+        // Allow a transaction with which the operator creates or undeletes this tenant, since the tenant's budget is
+        // only stored by that same transaction.
         if ledger.tenant(&tenant).name.is_none() && writes_tenant(txn, &tenant) {
             return Ok(None);
         }

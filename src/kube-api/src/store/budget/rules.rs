@@ -76,8 +76,8 @@ impl Reserve {
 /// The state of a tenant's writes beyond its budget, which only the leader keeps.
 #[derive(Debug, Default)]
 pub(super) struct Overdraft {
-    /// The bytes of the tenant's objects when the tenant was first found above its budget, after that was lowered or
-    /// switched on. If the objects have shrunk since, this is their smallest size.
+    /// The bytes of the tenant's objects when the tenant was first found above its budget, after the budget was lowered
+    /// or its enforcement was switched on. If the objects have shrunk since, this is their smallest size.
     baseline: Option<i64>,
     /// The time at which each reserve will be full again.
     full_at: [Option<Instant>; Reserve::ALL.len()],
@@ -95,7 +95,8 @@ impl Overdraft {
         *self.baseline.insert(lowest.max(allowed))
     }
 
-    /// Takes all of `draws` from their reserves, or nothing. The last write may take more than is left.
+    /// Takes all of `draws` from their reserves, or nothing. A reserve that is not yet spent allows a draw even if that
+    /// is larger than what is left.
     ///
     /// # Errors
     /// A reserve is spent. The error is the number of seconds until it has room again.

@@ -163,7 +163,8 @@ impl Model {
 }
 
 proptest! {
-    /// Small versions in history may be counted for longer than they are stored, but not after all history is removed.
+    /// After any sequence of changes, the ledger's usage equals a count from scratch. Only small versions in history
+    /// may be counted for longer than they are stored, and not after all history is removed.
     #[test]
     fn kept_usage_equals_a_recount(
         steps in prop::collection::vec((0..12_u8, 0..3_usize, 0..4_usize, 0..9_000_usize), 1..120),
@@ -289,7 +290,8 @@ fn waiting_helps_only_against_history() {
     assert!(model.budgets.clusters_short_of_room().is_empty());
 }
 
-/// The tenant is far above a budget that was lowered, and has spent the reserve for data.
+/// A tenant is far above a budget that was lowered, and has spent the reserve for plain data such as ConfigMaps. Its
+/// heartbeats, status updates and deletions still pass.
 #[test]
 fn what_runs_keeps_running_and_can_be_deleted() {
     let mut model = Model::new(&json!({}));

@@ -195,7 +195,8 @@ impl AttributeIndex {
             states.push(self.state(view.get(key)?.as_ref()));
         }
 
-        // Another request may have advanced the index meanwhile. Then it lacks only some of these changes, or none.
+        // Another request may have advanced the index meanwhile. If it has reached `view`, there is nothing to do.
+        // Otherwise the index lacks some of these changes, and applying all of them does no harm.
         if let Some((reached, postings)) = self.built.write().as_mut().filter(|built| built.0 < view.revision()) {
             for (key, state) in keys.iter().zip(states) {
                 self.put(postings, key, state);
@@ -215,8 +216,8 @@ impl AttributeIndex {
         objects: usize,
         effort: Effort,
     ) -> Result<Option<BTreeSet<Key>>, ReadError> {
-        // An entry of the history is much shorter than a record, and getting a record by its key takes a few times as
-        // long as reading it in a scan.
+        // The limits for `BelowScan` keep the cost below that of a scan: an entry of the history is much shorter than a
+        // record, and getting a record by its key takes a few times as long as reading it in a scan.
         let (changes_max, keys_max) = match effort {
             Effort::Inline => (INLINE_CHANGES_MAX, INLINE_OBJECTS_MAX),
             Effort::BelowScan => (objects.max(INLINE_CHANGES_MAX), (objects / 4).max(INLINE_OBJECTS_MAX)),

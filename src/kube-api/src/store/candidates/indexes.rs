@@ -20,8 +20,8 @@ const BYTES_MAX: usize = 256 << 20;
 
 /// An index that was not used for this long is deleted.
 const KEPT_FOR: Duration = Duration::from_secs(600);
-/// After this long without use, an index may be evicted for a new one. Until then further selectors scan, so that a
-/// client with ever new labels cannot have indexes built all the time.
+/// After this long without use, an index may be evicted for a new one. Until then, lists with other selectors scan if
+/// there is no room, so that a client that keeps asking for new labels cannot have indexes built all the time.
 const PROTECTED_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]

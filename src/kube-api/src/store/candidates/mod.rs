@@ -74,7 +74,7 @@ impl Candidates {
 
     /// Reads the next page, like [`View::scan`]. `after` must not go back from one call to the next.
     pub(crate) async fn page(&mut self, after: Option<&Key>, limit: Limit) -> Result<Page, ReadError> {
-        // A `continue` token can name any key of the resource.
+        // A `continue` token can name any key of the resource, so `after` may lie before or behind the prefix.
         let mut after = after.filter(|key| key.bytes() >= self.prefix.bytes()).cloned();
         if after.as_ref().is_some_and(|key| !self.prefix.contains(key)) {
             return self.view.check_readable(self.prefix.cluster_part()).map(|()| Page::default());

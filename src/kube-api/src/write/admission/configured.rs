@@ -1,8 +1,8 @@
 //! [`Configured`]: an index that holds the compiled admission webhooks and policies of a cluster.
 //!
-//! A write is planned on the state of its replica, which may lack a configuration that the client has just created
-//! through another replica. So each change of a configuration also writes a *marker* record. Every other write has a
-//! compare on the marker, and is planned again if the marker has changed.
+//! A write is prepared on the state of its replica, which may lack a configuration that the client has just created
+//! through another replica. So each change of a configuration also writes a *marker* record. Every other write has the
+//! precondition (*compare*) that the marker is unchanged, and is prepared again if it has changed.
 
 use std::sync::Arc;
 
@@ -53,10 +53,12 @@ pub(crate) fn mark_change(cluster: &str) -> Option<Op> {
     marker_key(cluster).map(|key| Op::put(&key, "{}"))
 }
 
-/// Returns the configuration at the revision of `view` or a later one, and the compare on the marker, which each write
-/// needs that passes admission under this configuration. Returns `None` if `cluster` is not valid in a key.
+/// Returns the configuration at the revision of `view` or a later one, and the compare on the marker. Each write that
+/// passes admission under this configuration must include that compare. Returns `None` if `cluster` is not valid in a
+/// key.
 ///
-/// Objects that a plan has added to the view are ignored, so a manifest is not reviewed by its own webhooks.
+/// Uncommitted objects in `view` are ignored, so the objects of a manifest are not reviewed by the webhooks that the
+/// same manifest creates.
 pub(super) fn read(
     writer: &Writer,
     view: &View,

@@ -118,7 +118,8 @@ pub(super) fn plan(
     compares.extend(host.claims.compares);
     ops.extend(host.claims.ops);
 
-    // Two writers that charge the same quota cannot both succeed at once, whichever replicas they use.
+    // Require that each charged ResourceQuota is unchanged, so that two writers that charge the same quota cannot both
+    // succeed at once, whichever replicas they use.
     compares.extend(charged.iter().map(|quota| Compare::at(&quota.key, quota.revision)));
     ops.extend(charged.iter().map(|quota| Op::from(put_back(quota))));
 
@@ -235,7 +236,8 @@ impl Host for ApiHost<'_> {
         }
         self.write.track(self.part, self.old(), object);
 
-        // Validation compares the new Pod with the stored one, which was given the default account too.
+        // Put the default account back for validation, which compares the new Pod with the stored one. That one was
+        // given the default account too.
         if self.has_no_account
             && let Some(spec) = field::get_mut(object, &["spec"])
         {

@@ -88,7 +88,8 @@ fn check_kubelet_write(node: &str, kind: &Kind, part: Part, old: Option<&Value>,
         }
         ("", "nodes") => check_labels(node, old, new)?,
         ("", "pods") if old.is_none() => return check_mirror(node, new),
-        // Otherwise a kubelet could name any ResourceClaim here, and so gain the right to read it.
+        // A kubelet may not change `status.resourceClaimStatuses`: it could name any ResourceClaim there, and so gain
+        // the right to read it.
         ("", "pods")
             if old.is_some_and(|old| field::items(old, &CLAIM_STATUSES) != field::items(new, &CLAIM_STATUSES)) =>
         {
@@ -202,7 +203,7 @@ fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
         return Err(format!("node {node:?} can only create pods with spec.nodeName set to itself"));
     }
 
-    // Every Pod has the default service account.
+    // The default service account does not count as a reference, because every Pod has it.
     let referred = references(&pod).into_iter().find(|(what, name)| (*what, name.as_str()) != DEFAULT_ACCOUNT);
     match referred {
         Some((what, name)) => Err(format!("node {node:?} can not create pods that reference a {what:?}: {name}")),

@@ -84,7 +84,7 @@ pub(crate) fn check(identity: &Identity, kind: &Kind, old: Option<&Value>, new: 
         |field: String| Err(Problem::forbidden(kind, name, &format!("{field} is written by the control plane only")));
 
     for path in reserved.fields {
-        // Creating an object resets its status anyway.
+        // Do not check the status of a new object, because creating an object resets its status anyway.
         let is_reset = is_new && path.first() == Some(&"status");
         if !is_reset && field::get(old, path) != field::get(new, path) {
             return refuse(path.join("."));

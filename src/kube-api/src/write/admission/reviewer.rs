@@ -41,7 +41,7 @@ use crate::store::{self, directory, records};
 use crate::write::conversion::Hook;
 use crate::write::{ObjectWrite, Writer, object_key};
 
-/// The most objects of one plan that are reviewed at the same time.
+/// The most objects of one request that are reviewed at the same time.
 const QUESTIONS_AT_ONCE: usize = 16;
 /// The most validating webhooks that are called at the same time for one object. Each call holds a copy of the object.
 const CALLS_AT_ONCE: usize = 16;

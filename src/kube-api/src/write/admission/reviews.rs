@@ -26,7 +26,8 @@ use crate::write::{ObjectWrite, Writer};
 /// The subresources for which the request's body is reviewed, and not the write that results from it.
 const REVIEWED_BY_BODY: [&str; 3] = ["binding", "eviction", "token"];
 
-/// The most versions of the admission configuration that one request may meet.
+/// The most versions of the admission configuration under which one request is reviewed, if the configuration keeps
+/// changing.
 const CONFIGURATIONS_MAX: usize = 16;
 
 pub(crate) const REVIEWS: PoolSpec = PoolSpec {

@@ -107,7 +107,8 @@ impl Hook {
         }
 
         let slot = self.slot(&missing[0].1, until).await?;
-        // Another request may have converted the same objects meanwhile.
+        // Check the cache again: another request may have converted the same objects while this one waited for the
+        // slot.
         missing = self.fill_from_cache(missing.into_iter().map(|(pair, _)| pair), to)?;
         let objects: Vec<Value> = missing.iter_mut().map(|(_, object)| object.take()).collect();
         if objects.is_empty() {

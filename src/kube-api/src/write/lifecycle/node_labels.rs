@@ -16,7 +16,7 @@ use crate::store::{put_record, record};
 use crate::write::ObjectWrite;
 use crate::write::admission::node_restriction::is_kubelet_label;
 
-/// Returns the key of the record of a Node's own labels.
+/// Returns the key of the record that lists the labels which the Node's kubelet has set.
 fn record_key(cluster: &str, node: &Value) -> Option<Key> {
     internal(cluster, "kubeletlabels", field::text_or_empty(node, &["metadata", "uid"]))
 }
@@ -28,8 +28,8 @@ fn custom_labels(node: &Value) -> Map<String, Value> {
     labels.filter(|(name, _)| !is_kubelet_label(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Refuses a kubelet's change of a label that it has not set, and updates the record. The record needs no compare,
-/// because it only changes together with the Node.
+/// Refuses a kubelet's change of a label that it has not set, and updates the record. The transaction needs no
+/// precondition on the record, because the record only changes together with the Node.
 pub(super) fn admit(write: &ObjectWrite<'_>, view: &View, old: Option<&Value>, new: &Value) -> Result<Claims, Problem> {
     let Some(node) = node_of(write.identity) else { return Ok(Claims::default()) };
     let before = old.map(custom_labels).unwrap_or_default();

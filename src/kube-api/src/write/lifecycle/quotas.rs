@@ -1,8 +1,8 @@
 //! Makes the creation of a ResourceQuota also rewrite its Namespace, without changing it.
 //!
 //! Every transaction that creates an object requires that the Namespace has not been written since it was read. So a
-//! creation that was checked before the quota existed fails and is checked again. It cannot be committed, uncharged,
-//! after the quota's usage has been counted.
+//! creation that was checked before the quota existed fails and is checked again. Otherwise it could be committed after
+//! the quota's usage has been counted, and would be missing from that usage.
 
 use quilt_objects::codec::record::put_back;
 use quilt_proto::Op;

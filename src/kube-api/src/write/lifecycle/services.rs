@@ -168,7 +168,7 @@ fn service_type(service: &Value) -> &str {
     field::text(service, &["spec", "type"]).unwrap_or("ClusterIP")
 }
 
-/// Sets the cluster IP. If it comes from an additional ServiceCIDR, returns the compare that this ServiceCIDR is
+/// Sets the cluster IP. If it comes from an additional ServiceCIDR, returns the precondition that this ServiceCIDR is
 /// unchanged.
 fn fill_cluster_ip(
     context: &AllocationContext<'_>,
@@ -183,7 +183,7 @@ fn fill_cluster_ip(
         field::items(service, &["spec", "clusterIPs"]).first().and_then(Value::as_str).filter(|ip| !ip.is_empty());
     let asked = listed.unwrap_or_else(|| field::text_or_empty(service, &["spec", "clusterIP"])).to_owned();
 
-    // Only a Service that asks for the address of the cluster's DNS gets it.
+    // Treat the address of the cluster's DNS as taken, so that only a Service that asks for it gets it.
     let dns = dns_address(&context.cluster.service_cidr).map(|address| (CLUSTER_IPS, address.to_string()));
     let taken: BTreeSet<_> = dns.into_iter().collect();
     let choose = |range: Ipv4Block| -> Result<Option<String>, Problem> {
@@ -224,8 +224,8 @@ fn fill_cluster_ip(
     Err(refuse(service, "spec.clusterIPs", &json!([asked]), &why))
 }
 
-/// Returns the IPv4 ranges of the additional ServiceCIDRs that are not being deleted, each with the compare that it is
-/// unchanged.
+/// Returns the IPv4 ranges of the additional ServiceCIDRs that are not being deleted, each with the precondition that
+/// it is unchanged.
 fn list_additional_ranges(context: &AllocationContext<'_>) -> Result<Vec<(Ipv4Block, Compare)>, Problem> {
     let (group, resource) = addresses::SERVICE_CIDRS;
     let prefix = KeyPrefix::resource(&context.cluster.id, group, resource).ok();

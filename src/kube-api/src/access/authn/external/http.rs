@@ -18,7 +18,7 @@ pub(in crate::access::authn) const TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// The longest part of an error message that is logged.
 const MESSAGE_CHARS_MAX: usize = 300;
-/// Issuers may move their documents to another URL.
+/// OIDC issuers may move their discovery document or their keys to another URL, so a few redirects are followed.
 const REDIRECTS_MAX: usize = 3;
 
 /// Returns a TLS configuration that trusts the certificates in `authorities` (PEM), or else the certificates that the

@@ -1,8 +1,8 @@
 //! [`ExternalLogins`]: authenticates bearer tokens through the services that the operator has configured: OIDC issuers,
 //! a webhook that reviews tokens, and a file of static tokens.
 //!
-//! That may need the network, so it happens once for each request, before the request reads the state. Valid tokens of
-//! the control plane itself are never sent to another service.
+//! Asking a service may need the network, so it happens once for each request, before the request reads the replicated
+//! state. Valid tokens of the control plane itself are never sent to another service.
 
 mod calls;
 mod files;
@@ -180,7 +180,7 @@ pub(crate) fn ends_at(text: &str) -> Option<u64> {
     Token::parse(text)?.ends_at()
 }
 
-/// Whether a text is a valid credential of the control plane itself, or could be one.
+/// Whether a text is a valid credential of the control plane itself. Also true if the state cannot be read to check it.
 async fn is_own(store: &Store, text: &str) -> bool {
     let Ok(view) = store.replica.read(Consistency::Stale, store.deadline).await else { return true };
     let presented = PresentedKeys::from_text(text, store.replica.cluster_time_ms());

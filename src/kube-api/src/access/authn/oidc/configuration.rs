@@ -22,7 +22,8 @@ const VERSIONS: [&str; 3] =
 /// The most issuers, as in upstream.
 const ISSUERS_MAX: usize = 64;
 
-/// Parses the issuers in a configuration. An issuer that is also in `before` keeps the keys that have been fetched.
+/// Parses the issuers in a configuration. `before` has the issuers of the previous configuration: an issuer that is
+/// also in it keeps the keys that have been fetched.
 pub(in crate::access::authn) fn parse(
     settings: &Settings,
     before: &[Arc<Issuer>],

@@ -16,7 +16,7 @@ use crate::access::settings::{Setting, SettingsError};
 pub(super) struct ConsoleClient {
     id: String,
     scope: String,
-    /// The digest of the issuer's whole entry.
+    /// The digest of the issuer's whole entry in the configuration file.
     configuration: String,
 }
 

@@ -91,9 +91,9 @@ impl IssuerKeys {
             return Ok(());
         }
 
-        // The keys are read again even if the id is known: a new key may have the id of the old one, or none. The
-        // attempt runs in its own task, so that a client that goes away does not end it while other requests wait for
-        // it.
+        // No cached key verifies the token, so read the keys again, even if the token's key id is known: a new key may
+        // have the id of the old one, or no id. The attempt runs in its own task, so that it is not cancelled when this
+        // client disconnects while other requests wait for the keys.
         let known = self.spawn_renewal(known).await.map_err(|error| error.to_string())??;
         if !known.has(token.key_id.as_deref()) {
             return Err("the issuer has no such key".to_owned());
@@ -136,7 +136,8 @@ impl IssuerKeys {
         while attempts.front().is_some_and(|end| end.elapsed() >= WINDOW) {
             attempts.pop_front();
         }
-        // A request that has waited for a failed attempt does not wait for another one.
+        // Make no new attempt if the limit is reached, or if an attempt has failed while this request waited for the
+        // lock.
         if attempts.len() >= ATTEMPTS_MAX || attempts.back().is_some_and(|end| *end >= asked_at) {
             return current.ok_or_else(|| "the keys of the issuer could not be read a moment ago".to_owned());
         }

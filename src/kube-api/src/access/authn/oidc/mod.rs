@@ -20,7 +20,7 @@ use keys::IssuerKeys;
 pub(super) use configuration::parse;
 pub(super) use token::Token;
 
-/// A token is accepted for this much longer, because clocks differ.
+/// A token is accepted for this long after its expiry, because clocks differ.
 const EXPIRY_LEEWAY_SECS: f64 = 10.0;
 /// A token may be from this far in the future, as in upstream.
 const START_LEEWAY_SECS: f64 = 300.0;

@@ -89,7 +89,7 @@ async fn a_token_has_a_credential_id() {
     assert!(issuer.user(claims(&json!({"jti": "gone"}))).expect_err("revoked").contains("is not met"));
 }
 
-/// Clocks may differ a little.
+/// A token needs a configured audience and must be within its validity, with some leeway for clocks that differ.
 #[tokio::test]
 async fn audience_and_time_are_checked() {
     let issuer = configured(CONFIGURATION).expect("valid");

@@ -41,7 +41,7 @@ impl<'a> Token<'a> {
     /// Returns the issuer that the token claims to come from.
     pub(in crate::access::authn) fn issuer(&self) -> &str {
         match self.claims.get("iss").and_then(Value::as_str).unwrap_or_default() {
-            // Google's tokens have either form.
+            // Google's tokens name their issuer with or without `https://`.
             "accounts.google.com" => "https://accounts.google.com",
             issuer => issuer,
         }

@@ -177,7 +177,7 @@ fn parse_credential(reader: &mut KubeconfigReader<'_>, user: &Setting<'_>) -> Re
     let username = text("username").map_err(|error| reader.refuse(error))?;
     let password = text("password").map_err(|error| reader.refuse(error))?;
 
-    // As in client-go, the file has precedence.
+    // As in client-go, `tokenFile` has precedence over `token`.
     Ok(match reader.file(user, "tokenFile")? {
         Some(token) => Credential::Bearer(token.trim().to_owned()),
         None if !token.is_empty() => Credential::Bearer(token),
@@ -191,7 +191,8 @@ fn add_certificate(tls: &mut ClientConfig, certificate: &str, key: &str) -> Resu
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|error| format!("client-key: {error}"))?;
     let key = quilt_tls::crypto_provider().key_provider.load_private_key(key).map_err(|error| error.to_string())?;
 
-    // rustls would compare key and certificate too, but reads no certificate of X.509 version 1.
+    // Check here that the key matches the certificate. rustls has such a check, but cannot read a certificate of X.509
+    // version 1.
     let first = chain.first().and_then(|first| x509_parser::parse_x509_certificate(first).ok());
     let certified = first.map(|(_, first)| first.public_key().raw.to_vec());
     let certified = certified.ok_or("client-certificate: not an X.509 certificate")?;

@@ -149,7 +149,7 @@ impl Webhook {
             if let Ok(user) = &asked {
                 self.cache.put(&digest, user.clone());
             }
-            // From now on the cache has the outcome.
+            // Remove the pending review. Later requests find its outcome in the cache, or ask again if it failed.
             self.pending.lock().remove(&digest);
             asked
         });
@@ -243,7 +243,7 @@ fn parse_user(review: &Value) -> Outcome {
         return Ok(None);
     }
 
-    // A service that knows no audiences names none.
+    // A service that does not support audiences returns an empty list, which is accepted.
     let audiences = field::items(status, &["audiences"]);
     if !audiences.is_empty() && !audiences.iter().any(|audience| audience == API_ISSUER) {
         return Ok(None);

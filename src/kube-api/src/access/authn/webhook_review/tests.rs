@@ -147,7 +147,7 @@ async fn known_tokens_work_while_the_service_is_down() {
     for number in 0..50 {
         assert!(webhook.review(&format!("ok-other-{number}")).await.is_err());
     }
-    // Only now and then a token shows whether the service is up again.
+    // Most of these tokens were refused without a call. Only a few were sent, to probe whether the service is up again.
     assert!(service.calls.load(Ordering::Relaxed) < earlier + 50);
 
     assert!(webhook.review("ok-ada").await.expect("cached").is_some());
@@ -176,7 +176,7 @@ fn tokens_for_other_audiences_are_invalid() {
     }
 }
 
-/// A redirect could send tokens and the credential of the control plane anywhere.
+/// A redirect is not followed, because it could send tokens and the credential of the control plane anywhere.
 #[tokio::test]
 async fn redirects_are_not_followed() {
     let (webhook, service) = start_at("/moved").await;

@@ -28,7 +28,8 @@ impl Planner<'_> {
     /// Plans that the object at `key` becomes `object`, its version in the restore's source.
     pub(super) fn restore(&mut self, write: &ObjectWrite<'_>, key: &Key, mut object: Value) -> Result<(), Problem> {
         let kind = write.kind;
-        // The objects of an undo carry their present status, which must not change the digest.
+        // For an undo, hash only the fingerprint: its objects carry their present status, which must not change the
+        // digest.
         let source = if self.task.undo.is_some() { fingerprint(kind, &object) } else { object.to_string() };
         self.digest(key, "source", &source);
 
@@ -98,7 +99,8 @@ impl Planner<'_> {
         }
         let new = self.plan.draft.get(key, kind)?.unwrap_or_default();
         let version = live.map(|live| fingerprint(kind, live));
-        // The digest must stay the same while the deletion that the restore undoes makes progress.
+        // Leave an endangered object that is gone or being deleted out of the digest, which must stay the same while
+        // the deletion that the restore undoes makes progress.
         if version.is_some() || !is_endangered {
             let what = if action == Action::Update { "update" } else { "create" };
             self.digest(key, what, version.as_deref().unwrap_or_default());

@@ -124,7 +124,8 @@ impl Planner<'_> {
         }
 
         let is_same = current.is_some_and(|current| field::get(current, &UID) == field::get(&object, &UID));
-        // A Job that is known to have finished comes back as such.
+        // Skip a Job or Pod that has ended since, unless it is a Job that is created as finished and so does not run
+        // again.
         let stays_finished = resource_of(key) == JOBS && (is_same || adapt::is_finished(&object));
         if !stays_finished && !self.task.scope.names(key) && adapt::has_ended_since(self.reader.view, key, &object)? {
             return Ok(self.skip(Note::HasEnded));
@@ -134,8 +135,9 @@ impl Planner<'_> {
         let mut object = self.decode(write.kind, object)?;
         let stored_versions = field::items(&object, &STORED_VERSIONS).to_vec();
 
-        // A custom resource that the client has sent may be a copy of one that still exists. With the original's
-        // status, the copy's operator would take over what the original's operator has made.
+        // Remove the status of a custom resource that the client has sent, because it may be a copy of one that still
+        // exists. With the original's status, the copy's operator would take over what the original's operator has
+        // made.
         let is_sent_custom_resource = self.task.source.is_sent() && rules::is_custom(resource_of(key));
         if is_sent_custom_resource && adapt::has_status(write.kind) {
             let status = field::remove(&mut object, &["status"]);
@@ -187,7 +189,7 @@ impl Planner<'_> {
     fn remove_for_replacement(&mut self, write: &ObjectWrite<'_>, current: &Value) -> Result<(), Problem> {
         self.allow("delete", write)?;
         if metadata::is_deleting(current) {
-            // Removing its finalizers by hand would need this permission too.
+            // Require `update` too, as removing the object's finalizers by hand would.
             self.allow("update", write)?;
             self.notes.push(Note::from("its deletion is stopped"));
         }

@@ -14,7 +14,7 @@ use crate::http::problem::Problem;
 use crate::store::records;
 use crate::write::field_changes;
 
-/// Once the changed fields and the warnings of a plan take this much memory, those of further objects are left out.
+/// Once the changed fields and the warnings in a report take this much memory, those of further objects are left out.
 const DETAILS_BYTES_MAX: usize = 32 << 20;
 
 impl Planner<'_> {

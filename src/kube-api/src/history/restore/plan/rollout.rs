@@ -1,7 +1,7 @@
 //! Deletes the Pods that would keep a restored StatefulSet from rolling back.
 //!
-//! An ordered StatefulSet replaces no Pod while one is down, even if that Pod is down because of the template that a
-//! restore takes back. So the restore deletes such a Pod.
+//! A StatefulSet with ordered Pod management replaces no Pod while one of its Pods is not ready, even if the cause is
+//! the bad template that a restore reverts. So the restore deletes such a Pod.
 //!
 //! The StatefulSet controller writes the StatefulSet whenever it creates a Pod, and such a write conflicts with the
 //! restore's. So a Pod of the bad template either exists already in the state from which the restore is planned, or its

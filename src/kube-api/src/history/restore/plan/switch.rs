@@ -104,7 +104,8 @@ impl Planner<'_> {
         earlier: &Value,
         current: &Value,
     ) -> Result<Option<Action>, Problem> {
-        // The volumes of an export or a backup may be those of another cluster, or much older than the present ones.
+        // Switch back only to a volume from this cluster's history. The volumes of an export or a backup that the
+        // client has sent may be those of another cluster, or much older than the present ones.
         let is_known = adapt::is_bound(earlier) && !self.task.source.is_sent();
         if !is_known {
             return Ok(None);
@@ -192,7 +193,7 @@ impl Planner<'_> {
 
         if let Some(current) = current {
             self.allow("delete", write)?;
-            // Removing the claim's finalizers by hand would need this permission too.
+            // Require `update` too, as removing the claim's finalizers by hand would.
             self.allow("update", write)?;
             self.delete_pods_using(write, key)?;
             let changes_volume = rules::volume_of(key, current).as_ref() != Some(&target.key);
@@ -331,7 +332,8 @@ impl Planner<'_> {
         let users = self.claim_users.get_mut(parts.namespace).and_then(|users| users.remove(parts.name));
 
         for key in users.unwrap_or_default() {
-            // A Pod without a node must not be scheduled to the former volume's node before this transaction commits.
+            // Require that the Pod is unchanged: if it has no node yet, it must not be scheduled to the former volume's
+            // node before this transaction commits.
             self.plan.draft.rely_on(&key)?;
             let Some((pod, _)) = record(&self.plan.draft.view, &key)? else { continue };
             let Some(node) = field::text(&pod, &["spec", "nodeName"]).filter(|node| !node.is_empty()) else { continue };
@@ -384,8 +386,8 @@ fn build_claim(key: &Key, volume: &Value) -> Value {
     })
 }
 
-/// Turns a stored claim into a new one that names `volume`. Its data source stays: it has no effect on a bound claim,
-/// and the next apply of the claim's manifest could not add it again.
+/// Turns a stored claim into a new one that names `volume`. Its `dataSource` stays: it has no effect on a bound claim,
+/// and the next apply of the claim's manifest could not add that immutable field again.
 fn prepare_claim(claim: &mut Value, volume: &Value) {
     for name in ["creationTimestamp", "deletionGracePeriodSeconds", "deletionTimestamp", "resourceVersion", "uid"] {
         field::remove(claim, &["metadata", name]);
