@@ -3,6 +3,9 @@
 //!
 //! The [`Host`] gives the chain access to the cluster's state. The *reviewer* runs the cluster's admission webhooks and
 //! policies.
+//!
+//! The control plane computes (*plans*) a write again if it has to wait for the reviewer, so the chain may run several
+//! times for one request.
 
 use std::borrow::Cow;
 
@@ -67,7 +70,8 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     // Validate.
     if is_mutated || request.author.is_unchecked(request.part) {
         let is_client = request.author.is_unchecked(request.part);
-        // The template of a controller may be older than a rule.
+        // Apply only the oldest rules to a controller's object, because its template may have been stored before the
+        // newer rules existed.
         let rules = if is_client { request.settings.rules } else { Rules::LEVEL_1 };
         let findings = validate(request.kind, request.part, old, object, rules)?;
         if is_client {
@@ -86,7 +90,8 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     plugins::check(host, request, object)?;
     ask_reviewer(host, Phase::Check, request, &before_signing(object, certificate))?;
 
-    // Defaults that the stored object lacks are no reason to write it.
+    // If the update only adds defaults that the stored object lacks, restore the stored object, so that nothing is
+    // written.
     if let (Some(stored), Some(old)) = (request.old, old) {
         apply::keep_times(old, object);
         if object == old {
@@ -273,7 +278,7 @@ fn complete(kind: &Kind, object: &mut Value, rules: Rules) {
         return hooks::complete(kind, object);
     }
 
-    // Defaults go only into structs that exist.
+    // Add the empty structs that Go would always write first, because defaults go only into structs that exist.
     go_form::fill(kind, object);
     hooks::complete(kind, object);
     validate::set_defaults(kind, object, rules);
@@ -304,7 +309,8 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
     let is_controller = matches!(request.author, Author::Controller);
     let Some(stored) = request.old else {
         if is_controller {
-            // A template has to stay equal to that of the owner.
+            // If the object contains a Pod template, apply only the oldest defaults, because that template has to stay
+            // equal to the template of the object's owner, such as a ReplicaSet's Deployment.
             complete(kind, object, if go_form::template_path(kind).is_some() { Rules::LEVEL_1 } else { rules });
             if rules >= Rules::LEVEL_2 {
                 hooks::derived::complete_pod(kind, object);
@@ -321,8 +327,8 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
             refuse_deletion(kind, object, stored)?;
         }
 
-        // The old object may have been stored before a default was introduced. Without the default it would seem that
-        // the client sets the field now, and many fields are immutable.
+        // Give the old object its defaults too, because it may have been stored before a default was introduced.
+        // Otherwise it would seem that the client sets the field now, and many fields are immutable.
         complete(kind, &mut old, rules);
         if object != stored {
             complete(kind, object, rules);
@@ -380,8 +386,8 @@ fn limit_ranges<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Res
     if is_affected { host.list(Resource::new("", "limitranges"), request.namespace) } else { Ok(Vec::new()) }
 }
 
-/// Runs the built-in mutations, and returns whether a limit range has changed the object. They run again if a reviewer
-/// changes the object.
+/// Runs the built-in mutations, and returns whether a limit range has changed the object. The mutations run again if a
+/// reviewer changes the object.
 fn mutate<H: Host>(
     host: &H,
     request: &Request<'_>,
@@ -438,7 +444,8 @@ fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Val
     *object = changed;
     set_defaults(request, object)?;
 
-    // The class of service and the scheduling gates in the status follow from the spec.
+    // Compute the new Pod's status again, because its QoS class and its condition for scheduling gates follow from the
+    // spec, which the reviewer may have changed.
     if matches!(request.author, Author::Controller) && request.old.is_none() && Resource::from(request.kind).is("pods")
     {
         let status = hooks::initial_pod_status(object);
@@ -447,8 +454,8 @@ fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Val
     Ok(true)
 }
 
-/// Restores the reserved labels and annotations by which a controller finds its Pods. Without them it would replace
-/// each Pod at once.
+/// Restores the reserved labels and annotations by which a controller finds its Pods. Without them the controller would
+/// replace each Pod at once.
 fn keep_reserved_keys(changed: &mut Value, own: &Value) {
     for part in ["labels", "annotations"] {
         let entries = field::map(own, &["metadata", part]).into_iter().flatten();
@@ -500,7 +507,8 @@ fn validate(
         return Ok(findings);
     }
 
-    // Events of both groups are one kind to Kubernetes.
+    // Name the group under which the kind is stored, because Kubernetes treats core Events and those of `events.k8s.io`
+    // as one kind.
     let resource = quilt_values::status::Resource { group: &kind.storage_group, ..kind.into() };
     Err(Status::invalid(resource, field::text_or_empty(object, &["metadata", "name"]), &findings.errors))
 }

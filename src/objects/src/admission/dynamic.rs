@@ -98,7 +98,7 @@ impl Configuration {
         [&self.mutating, &self.validating].iter().all(|stage| stage.webhooks.is_empty() && stage.bindings.is_empty())
     }
 
-    /// Whether the rules of a webhook or of a bound policy may match such requests.
+    /// Whether the rules of a webhook, or of a policy that has a binding, may match requests for `action`.
     #[must_use]
     pub fn may_match(&self, phase: Phase, action: Action<'_>) -> bool {
         self.webhooks(phase, action).next().is_some() || self.bound(phase, action).next().is_some()

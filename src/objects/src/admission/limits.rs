@@ -1,5 +1,8 @@
 //! Applies LimitRanges, like Kubernetes' LimitRanger plugin: default requests and limits of containers, and bounds for
 //! containers, Pods and claims.
+//!
+//! An *amount* is the quantity of one resource, such as CPU, in a request or a limit. A *claim* is a
+//! PersistentVolumeClaim.
 
 use std::collections::BTreeSet;
 
@@ -203,7 +206,7 @@ fn over_ratio(
         return Some(format!("{start} no limit is specified or limit is 0"));
     }
 
-    // A product that is too large for the type is larger than every limit.
+    // If the product overflows, it is larger than any limit, so the ratio is not exceeded.
     let most = i128::from(ratio.milli_value()).checked_mul(request);
     if most.is_none_or(|most| limit.saturating_mul(1000) <= most) {
         return None;
@@ -289,7 +292,7 @@ mod tests {
         assert_eq!(check(&range("Pod", &limit), PODS, &pod(&amounts("1", "2"))), Ok(()));
     }
 
-    /// Claims have requests only.
+    /// The minimum and the maximum apply to a claim's storage request, because a claim has no limit.
     #[test]
     fn claims_are_bounded() {
         let claims = Resource::new("", "persistentvolumeclaims");

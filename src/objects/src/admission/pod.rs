@@ -65,8 +65,8 @@ pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value
         priority::set(pod, find, default)?.map_err(|why| request.forbid(pod, &why))?;
     }
 
-    // A kubelet runs a static Pod from its own file, and the mirror Pod in the API may not refer to other objects, such
-    // as a token.
+    // A mirror Pod gets no service account token. It only shows a static Pod, which a kubelet runs from its own file,
+    // and may not refer to other objects.
     let is_mirror = field::get(pod, &["metadata", "annotations", MIRROR]).is_some();
     let suffix = names::suffix_of(field::text_or_empty(pod, &["metadata", "uid"]));
     if let Some(spec) = field::get_mut(pod, &["spec"]) {

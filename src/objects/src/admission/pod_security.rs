@@ -41,7 +41,7 @@ pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, object: &Value) ->
         ("", "Namespace") if is_client => check_namespace(host, request, floor, object),
         ("", "PersistentVolume") if is_client => Ok(check_volume(request, floor, object)?),
         _ if !is_client || request.part != Part::Main => Ok(()),
-        // A Workload has no field that the checks look at, so it is checked as a minimal Pod.
+        // A Quilt Workload has no field that the checks look at, so it is checked as a minimal Pod.
         ("quilt.sh", "Workload") => {
             check_template(host, request, floor, &json!({"spec": {"containers": [{"name": "main"}]}}))
         }
@@ -52,7 +52,8 @@ pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, object: &Value) ->
     }
 }
 
-/// Whether a controller's Pod is the one that removes a volume's directory. No user can influence its spec.
+/// Whether a controller's Pod is the one that removes a PersistentVolume's directory from a node. That Pod is exempt
+/// from the checks, because no user can influence its spec.
 fn is_volume_cleaner(pod: &Value) -> bool {
     matches!(field::items(pod, &["metadata", "ownerReferences"]), [owner] if owner["kind"] == "PersistentVolume")
 }
@@ -121,8 +122,9 @@ fn describe(standard: Standard, pod: &Value) -> Option<String> {
     Some(format!("PodSecurity \"{standard}\": {found}"))
 }
 
-/// Describes the violations of the stricter of `label` and `floor`, or else of the other. Both are checked, because a
-/// higher level of an old version may allow what the floor does not.
+/// Describes the violations of the stricter of `label` (the standard that the namespace's labels select) and `floor`,
+/// or, if there are none, of the other standard. Both are checked, because a higher level as an old Kubernetes version
+/// defines it may allow what the floor does not.
 fn describe_stricter(label: Standard, floor: Standard, pod: &Value) -> Option<String> {
     let of_floor = || describe(floor, pod).map(|why| format!("{why}; {BY_OPERATOR}"));
     if label.level > floor.level {

@@ -135,7 +135,8 @@ impl<'a> Count<'a> {
         Self { spec, hard, used }
     }
 
-    /// Whether objects of this kind can only be counted one by one.
+    /// Whether the count has to look at each object of this kind, because the number of objects alone does not give the
+    /// usage.
     #[must_use]
     pub fn needs_objects(&self, resource: Resource<'_>) -> bool {
         !usage::is_only_counted(resource) || scopes::of_quota(self.spec).next().is_some()
@@ -147,7 +148,7 @@ impl<'a> Count<'a> {
         }
     }
 
-    /// Adds objects without looking at them.
+    /// Adds the usage of `count` objects without looking at them.
     pub fn add_count(&mut self, resource: Resource<'_>, count: usize) {
         self.add_usage(&usage::of_count(resource, i64::try_from(count).unwrap_or(i64::MAX)));
     }
@@ -271,7 +272,7 @@ mod tests {
         assert_eq!(quota["status"]["used"]["services.nodeports"], "1");
     }
 
-    /// Counting all objects gives what charging each of them gave.
+    /// Recounting all objects gives the same usage as charging the quota for each of them.
     #[test]
     fn a_count_equals_the_charges() {
         let mut quota = quota(&json!({"count/pods": "9", "memory": "9Gi", "count/jobs.batch": "9"}));

@@ -4,6 +4,9 @@
 //! The chain only records its question, and fails with [`Unanswered`]. Its caller [fetches](Reviews::fetch) the answers
 //! and plans the write again, with the same names, uids and time. An answer counts only for the exact object that was
 //! reviewed, so no transaction writes an object that was not reviewed.
+//!
+//! A *plan* is the transaction that one attempt at a write computes. A *round* is one fetch of all the answers that a
+//! plan lacked.
 
 use std::fmt;
 use std::pin::Pin;
@@ -23,7 +26,8 @@ const ROUNDS_MAX: usize = 16;
 
 /// Decides about the writes of one author in one cluster, and may take its time.
 pub trait Reviewer: fmt::Debug + Send + Sync {
-    /// Whether the reviewer may want to see such requests. Called for every write, so it must not wait.
+    /// Whether the reviewer may want to see requests for `action` in `phase`. Called for every write, so it must not
+    /// wait.
     fn wants(&self, phase: Phase, action: Action<'_>) -> bool;
 
     /// Answers each question, in their order. The reviewer applies its own timeout.
@@ -173,7 +177,7 @@ impl Reviews {
         self.reviewer.is_some()
     }
 
-    /// Whether the reviewer may want to see such requests in any phase.
+    /// Whether the reviewer may want to see requests for `action` in any phase.
     #[must_use]
     pub fn are_wanted(&self, action: Action<'_>) -> bool {
         [Phase::Mutate, Phase::Check].into_iter().any(|phase| self.wants(phase, action))

@@ -78,8 +78,9 @@ pub fn of(resource: Resource<'_>, object: &Value, now: Timestamp) -> Amounts {
     usage
 }
 
-/// Whether the Pod is to replace another Pod of its Workload and has no node yet. It is charged only once it has a
-/// node, when the other Pod is deleted. Otherwise a Workload that uses all of its quota could not leave a broken node.
+/// Whether the Pod is to replace another Pod of its Quilt Workload and has no node yet. Such a Pod is charged to quotas
+/// only once it gets a node, which is when the Pod that it replaces is deleted. Otherwise a Workload that uses all of
+/// its quota could not leave a broken node.
 fn is_waiting_replacement(pod: &Value) -> bool {
     field::get(pod, &["metadata", "annotations", REPLACES]).is_some()
         && field::text_or_empty(pod, &["spec", "nodeName"]).is_empty()
@@ -154,7 +155,7 @@ fn of_claim(claim: &Value) -> Amounts {
 
     let requested = List::Requests.of(field::get(claim, &["spec"]).unwrap_or(&Value::Null)).get("storage");
     let allocated = Amounts::read(claim, &["status", "allocatedResources"]).get("storage");
-    // The larger of both counts, rounded up to whole bytes.
+    // The usage is the larger of the requested and the allocated size, rounded up to whole bytes.
     let size = requested.map(|requested| allocated.map_or(requested, |allocated| requested.max(allocated)));
     let size = size.map(|size| if size.is_whole() { size } else { Quantity::whole(size.value(), Format::BinarySi) });
     if let Some(size) = size {
@@ -226,7 +227,8 @@ mod tests {
         check(pods, &replacement, all);
     }
 
-    /// Services use node ports and load balancers as they intend to, before any is allocated.
+    /// A Service counts for the node ports and the load balancer that its spec asks for, even before they are
+    /// allocated.
     #[test]
     fn services() {
         let services = Resource::new("", "services");

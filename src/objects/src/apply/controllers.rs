@@ -28,7 +28,7 @@ pub(super) fn is_controlled(object: &Value) -> bool {
     field::items(object, &["metadata", "ownerReferences"]).iter().any(|owner| field::flag(owner, &["controller"]))
 }
 
-/// Records the controllers as the owner of the whole status after one of them has written it. Objects without records
+/// Records the controllers as the owner of the whole status after a controller has written it. Objects without records
 /// get none. Objects of the core group are skipped too, since agents write the status of Nodes and Pods.
 pub fn own_status(kind: &Kind, object: &mut Value) {
     let entries = field::items(object, &["metadata", "managedFields"]);

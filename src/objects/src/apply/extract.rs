@@ -41,8 +41,8 @@ impl Type<'_> {
                     Some((key.clone(), self.member(key).extract(member, owned)?))
                 });
                 let members: serde_json::Map<String, Value> = members.collect();
-                // An empty object can have a meaning, as `emptyDir` does. Its manager then also gets the fields that
-                // defaults have put into it.
+                // If none of the owned members is present, return the whole value, including what defaults have put
+                // into it. It must not be dropped, because even an empty object can have a meaning, as `emptyDir` does.
                 Some(if members.is_empty() { value.clone() } else { members.into() })
             }
             (topology @ (Topology::Items(_) | Topology::Values), Value::Array(items)) => {
@@ -58,7 +58,7 @@ impl Type<'_> {
         let step = self.step(topology, item).ok()?;
         let mut extracted = self.item().extract(item, set.children.get(&step)?)?;
 
-        // An item must keep its identity, even if other managers own its key fields.
+        // Copy the item's key fields even if other managers own them, because they identify the item.
         if let Topology::Items(keys) = topology
             && self.step(topology, &extracted) != Ok(step)
         {

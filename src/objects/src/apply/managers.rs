@@ -9,7 +9,8 @@ use serde_json::{Map, Value, json};
 
 use super::fields::{FieldSet, Malformed};
 
-/// Maximum number of records of updates. Beyond it, the oldest of each version are merged, as upstream.
+/// Maximum number of records with the operation `Update`. Beyond it, the oldest such records of each API version are
+/// merged into one, as in Kubernetes.
 const MAX_UPDATING: usize = 10;
 /// Owner of merged records.
 const ANCIENT: &str = "ancient-changes";
@@ -153,7 +154,7 @@ impl Managers {
         self.records.retain(|record| !record.fields.is_empty());
     }
 
-    /// Limits the number of records of updates by merging the oldest of each version.
+    /// Limits the number of records with the operation `Update` by merging the oldest records of each API version.
     pub(super) fn merge_oldest(&mut self) {
         let (mut updating, mut others): (Vec<Record>, Vec<Record>) = std::mem::take(&mut self.records)
             .into_iter()
@@ -181,7 +182,8 @@ impl Managers {
                 }
             }
 
-            // A kept record may itself be the result of an earlier merge.
+            // A record that was not merged above may be the `ancient-changes` record of an earlier merge. Add its
+            // fields to the new merged record, so that this manager is not listed twice.
             for record in kept {
                 let bucket =
                     merged.get_mut(&record.manager.api_version).filter(|bucket| bucket.manager.is(&record.manager));
@@ -211,7 +213,7 @@ pub(super) fn same_but_times(old: &Value, new: &Value) -> bool {
     };
     let mut left: Vec<_> = old.as_array().into_iter().flatten().map(without_time).collect();
 
-    // Records are sorted by time, so their order may differ.
+    // Match the records in any order, because they are sorted by time and their times may differ.
     for entry in new.as_array().into_iter().flatten().map(without_time) {
         let Some(at) = left.iter().position(|other| *other == entry) else { return false };
         left.swap_remove(at);

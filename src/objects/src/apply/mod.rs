@@ -239,7 +239,8 @@ fn list_conflicts(conflicts: Vec<(Manager, FieldSet)>, subresource: &str) -> Vec
     let each = conflicts.into_iter().flat_map(|(mut manager, fields)| {
         let mut paths = fields.paths();
         if subresource == "scale" {
-            // The client sees a Scale, whatever the object calls its replicas.
+            // Report the conflict as `.spec.replicas` of a Scale, because the client sees only the Scale, wherever the
+            // object itself stores its replica count.
             "autoscaling/v1".clone_into(&mut manager.api_version);
             paths = vec![".spec.replicas".to_owned()];
         }

@@ -38,7 +38,7 @@ impl<'a> Change<'a> {
         changes
     }
 
-    /// Removes the changed fields from the records of other managers. Returns the changes in the writer's version.
+    /// Removes the changed fields from the records of other managers. Returns the changes in the writer's API version.
     fn take_from_others(
         &self,
         old: &Value,
@@ -56,8 +56,9 @@ impl<'a> Change<'a> {
             let version = &manager.api_version;
             let changes = by_version.entry(version.clone()).or_insert_with(|| {
                 let ty = self.ty(version)?;
-                // Both conversions are always requested, so that one call of a webhook serves them. If the webhook
-                // cannot convert them, the records of this version stay as they are.
+                // Request both conversions even if the first is not available, so that one call of the conversion
+                // webhook serves both. If the webhook cannot convert the objects, the records of this API version stay
+                // as they are.
                 let [old, new] = [old, new].map(|object| self.convert(object, own_version, version));
                 Some(old.zip(new).map(|(old, new)| self.compare(ty, &old, &new)).unwrap_or_default())
             });
@@ -130,7 +131,8 @@ impl<'a> Change<'a> {
 
         let mut merged = ty.merged(live, applied);
         if let Some(last) = last.filter(|last| self.omits_fields_of(last, managers)) {
-            // An applied empty list stays, although it contains nothing that could be owned.
+            // Merge `applied` again after pruning, to bring back an applied empty list, which pruning may remove
+            // because it contains nothing that could be owned.
             merged = ty.merged(&self.prune(merged, managers, &last), applied);
         }
 
@@ -193,7 +195,8 @@ impl<'a> Change<'a> {
             owned.entry(manager.api_version.as_str()).or_default().add(fields);
         }
 
-        // The version `at` comes first: without the fields that are owned in it, a conversion could fail.
+        // Restore the fields of the version `at` first, because without them a conversion to another version could
+        // fail.
         let first = owned.remove_entry(at);
         let mut pruned = pruned;
         for (version, owned) in first.into_iter().chain(owned) {

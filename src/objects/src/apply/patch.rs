@@ -50,7 +50,8 @@ impl PatchError {
             Self::Unprocessable(_) | Self::TestFailed(_) => Status::unprocessable(self.to_string()),
             Self::TooLarge(_) => Status::too_large(&self.to_string()),
             Self::Decode(error @ (DecodeError::Field { .. } | DecodeError::Strict { .. })) => {
-                // Kubernetes quotes the whole patched object here, which may be a Secret.
+                // Report only the error. Kubernetes also quotes the whole patched object here, but that object may be a
+                // Secret.
                 let error = FieldError::new(FieldErrorReason::Invalid, &Path::new("patch"), None, &error.to_string());
                 Status::invalid(Resource { group: "", plural: "", kind: "" }, "", &[error])
             }
@@ -70,7 +71,8 @@ pub fn apply<'a>(
     let target = target.into();
     let Parsed { value: mut patch, duplicates, lines } = document::parse(body)?;
     if let Value::Object(patch) = &mut patch {
-        // A patch cannot change the type. Some clients send the type of the whole object in a patch of its scale.
+        // Ignore `apiVersion` and `kind`, which a patch cannot change. Some clients send those of the whole object in a
+        // patch of its `scale` subresource.
         patch.remove("apiVersion");
         patch.remove("kind");
     }

@@ -3,6 +3,8 @@
 //!
 //! An ordinary server-side apply keeps such a field while another manager owns it, such as the tool that created the
 //! object. So the records in `metadata.managedFields` are changed before the apply.
+//!
+//! A *record* is one field manager's entry there. The *writer* is the manager that applies the manifest.
 
 use quilt_values::field;
 use quilt_values::well_known::LAST_APPLIED;
@@ -107,15 +109,16 @@ fn release(ty: Type<'_>, others: &mut FieldSet, last: &FieldSet, kept: Option<&F
         let ty = ty.at(step);
         let kept = kept.and_then(|kept| kept.children.get(step));
 
-        // A struct, such as a probe or a container, is removed with its defaults. In a map or a list, the entries of
-        // other managers stay.
+        // If the manifest drops a struct, such as a probe or a container, the other manager loses all of it, so that it
+        // is removed with its defaults. In a map or a list, the other manager keeps its own entries.
         let is_struct = matches!(ty, Type::Declared { node, .. } if matches!(node.shape(), Shape::Object(_)));
         if kept.is_none() && is_struct && !ty.is_implied() {
             return false;
         }
 
         release(ty, theirs, last, kept);
-        // Controllers write annotations without owning them, and a map without an owner would be removed as a whole.
+        // Let the other manager keep the `annotations` map itself. A map without an owner would be removed as a whole,
+        // including the annotations that controllers write without owning them.
         let stays = kept.is_some() || matches!(step, Step::Field(name) if name == "annotations");
         !theirs.children.is_empty() || (theirs.here && stays)
     });

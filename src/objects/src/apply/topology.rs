@@ -136,7 +136,7 @@ impl<'a> Type<'a> {
                 Type::Declared { field: Some(field), .. } => field.default.as_ref(),
                 _ => None,
             };
-            // The step of each item that omits the key gets a copy of the default, so long defaults are ignored.
+            // Ignore a long default, because it would be copied into the path step of every item that omits the key.
             let is_short = |default: &&Value| {
                 key.len() + quilt_values::field::size(default) <= quilt_values::document::PATH_BYTES_MAX
             };

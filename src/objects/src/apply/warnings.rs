@@ -65,7 +65,7 @@ fn warn_about_variables(container: &Value, path: &str, warnings: &mut Vec<String
         let name = field::text_or_empty(variable, &["name"]);
         let value = field::text_or_empty(variable, &["value"]);
         let reference = format!("$({name})");
-        // `X=$(X)-more` builds on the earlier value.
+        // Do not warn about a definition such as `X=$(X)-more`, which builds on the earlier value.
         let extends = variable.get("valueFrom").is_none() && value != reference && value.contains(&reference);
         let is_first = seen.insert(name);
         if !is_first && !extends {

@@ -53,8 +53,8 @@ impl Section {
 
     /// Whether `field` of this section is present even if it was never set.
     fn always_has(self, field: &Field, node: Node<'_>) -> bool {
-        // In Go, times are structs, which `omitempty` does not omit. Nested times, as in conditions, are not worth
-        // their space.
+        // Go writes a time even with `omitempty`, because it is a struct. Only top-level times are added here: nested
+        // ones, as in conditions, would take too much storage.
         let is_time = self == Self::Root && matches!(node.shape(), Shape::Time | Shape::MicroTime);
         !field.pointer && (is_time || (!field.omitempty && (self == Self::Status || !field.required)))
     }
@@ -72,14 +72,15 @@ fn fill_object(node: Node<'_>, map: &mut Map<String, Value>, part: Section) {
                 None
             }
             None if part.always_has(field, node) => {
-                // Go writes an absent list as null, which typed clients refuse only if the field is required. Within a
-                // spec, a null would count as a change to objects that earlier releases stored.
+                // Add an absent list as null, as Go does, with two exceptions that get an empty list: a required field,
+                // whose null typed clients refuse, and a field in a spec, whose null would count as a change to objects
+                // that earlier releases stored.
                 let is_null = part != Section::Spec && !field.required && matches!(node.shape(), Shape::List(..));
                 let mut value = if is_null { Value::Null } else { zero(node) };
                 fill_value(node, &mut value, inner);
                 Some(value)
             }
-            // A status is always present if one of its fields is.
+            // Add the missing status if it has any always-written field.
             None if inner == Section::Status && part == Section::Root && node.object().is_some() => {
                 let mut status = Map::new();
                 fill_object(node, &mut status, inner);
@@ -222,8 +223,8 @@ mod tests {
         }
     }
 
-    /// An object that an earlier release stored is found, a complete one is served as it is, and most kinds are not
-    /// searched at all.
+    /// `Missing` detects an incomplete object that an earlier release stored, but not a complete one. For most kinds it
+    /// has no keys to search for.
     #[test]
     fn old_records_are_found() {
         let sets = kind("apps", "v1", "StatefulSet");

@@ -46,7 +46,7 @@ impl Conversion {
     }
 }
 
-/// The webhook of the definition has to convert the object first.
+/// The conversion webhook of the CustomResourceDefinition has to convert the object first.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("a webhook has to convert the object first")]
 pub struct Unconverted;

@@ -1,5 +1,6 @@
-//! Gives objects the form in which Go writes them: with every struct that is no pointer, such as `resources: {}`, with the
-//! zeros of required fields, and with amounts in whole thousandths. JSON patches and templates rely on these fields.
+//! Gives objects the form in which Go writes them: with every struct that is not a pointer, such as `resources: {}`,
+//! with the zeros of required fields, and with resource quantities in whole thousandths. Clients' JSON patches and
+//! output templates rely on these fields.
 //!
 //! Fields that Go writes as `null` stay absent, because agents of earlier releases cannot read such nulls.
 
@@ -14,7 +15,8 @@ use crate::kinds::{Kind, Origin, pod_spec};
 /// Adds the fields that Go would write to an object of a built-in kind, and rounds its resource amounts. Idempotent.
 pub(crate) fn fill(kind: &Kind, object: &mut Value) {
     if kind.origin == Origin::BuiltIn && kind.group != "quilt.sh" {
-        // The amounts of devices are not resource lists, and Kubernetes does not round the overhead of a RuntimeClass.
+        // Do not round the quantities of two groups, as in Kubernetes: those of devices are not resource lists, and the
+        // overhead of a RuntimeClass is left as it is.
         let rounds = !["resource.k8s.io", "node.k8s.io"].contains(&&*kind.group);
         fill_value(kind.node(), object, rounds);
     }

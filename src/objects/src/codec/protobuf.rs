@@ -26,8 +26,8 @@ const ENVELOPE_RAW: u32 = 2;
 pub fn target<'a>(api_version: &'a str, kind: &'a str) -> Option<Target<'a>> {
     let (group, version) = split_api_version(api_version);
     let known = match (api_version, kind) {
-        // On the wire, partial metadata is like any object or list with only its metadata, so the types of ConfigMaps
-        // serve.
+        // Use the types of ConfigMaps, because in protobuf partial metadata looks like any object or list that has only
+        // its metadata.
         ("meta.k8s.io/v1", "PartialObjectMetadata") => registry().target("", "v1", "ConfigMap"),
         ("meta.k8s.io/v1", "PartialObjectMetadataList") => registry().target("", "v1", "ConfigMapList"),
         _ => registry().target(group, version, kind),
@@ -168,8 +168,8 @@ impl<'a> Transcoder<'a> {
     fn message(&mut self, node: Node<'_>, object: &Object) -> Option<()> {
         self.json.take(b'{');
 
-        // Members and fields are both sorted, so each search continues where the last one ended, and starts over only
-        // if it fails.
+        // The JSON members and the type's fields are both sorted by name, so each search for a field continues where
+        // the last one ended, and starts over only if it fails.
         let mut later = object.fields().iter();
         while self.json.has_next(b'}')? {
             let name = self.json.name()?.bytes()?;

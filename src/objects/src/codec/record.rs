@@ -22,8 +22,8 @@ pub fn put(key: &Key, object: &Value, sealed: Bytes) -> Put {
 #[must_use]
 pub fn put_back(object: &StoredObject) -> Put {
     let StoredObject { key, value, sealed, .. } = object;
-    // The schema of a custom resource may have changed since it was stored, so it is encoded in the form that makes
-    // readers apply the schema again.
+    // The schema of a custom resource may have changed since the object was stored. So use the encoding that tells
+    // readers to prune and default the object by the current schema before they serve it.
     let encoded = if is_custom(key) { canonical::encode_unread(value) } else { canonical::encode(value) };
     put_encoded(key, value, encoded, sealed.clone())
 }

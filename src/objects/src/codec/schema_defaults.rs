@@ -105,7 +105,8 @@ mod tests {
         }
     }
 
-    /// A long default in each item of a long list does not exhaust the memory.
+    /// A long default in each item of a long list does not exhaust memory, because the total size of the defaults is
+    /// limited.
     #[test]
     fn defaults_are_bounded() {
         let item = json!({"type": "object", "properties": {"a": {"type": "string", "default": "x".repeat(100_000)}}});

@@ -77,11 +77,11 @@ pub enum Shape {
     Json,
     /// Set of fields of a field manager: any JSON object; message with the JSON text on the wire.
     FieldsV1,
-    /// `x` or a list of `x`; message of two alternatives on the wire.
+    /// A value of the given type, or a list of such values; message of two alternatives on the wire.
     OrArray(TypeId),
-    /// `x` or a boolean; message of two alternatives on the wire.
+    /// A value of the given type, or a boolean; message of two alternatives on the wire.
     OrBool(TypeId),
-    /// `x` or a list of strings; message of two alternatives on the wire.
+    /// A value of the given type, or a list of strings; message of two alternatives on the wire.
     OrStrings(TypeId),
     List(TypeId, ListWire),
     /// JSON object with free keys and values of one type; repeated entries on the wire.
@@ -177,8 +177,8 @@ pub struct PatchStrategy {
 }
 
 impl Field {
-    /// Whether this is `claimRef`, the only object reference whose fields have separate managers in Kubernetes: users
-    /// name the claim, and binding adds its uid.
+    /// Whether this is a PersistentVolume's `claimRef`, the only object reference whose fields have separate field
+    /// managers in Kubernetes: users name the claim, and the controller that binds it adds its uid.
     pub(crate) fn is_granular(&self) -> bool {
         self.number != 0 && self.name == "claimRef"
     }
@@ -217,7 +217,7 @@ fn abbreviate(name: &[u8]) -> u32 {
     u32::from_le_bytes([low, high, byte(name.first()), byte(name.last())])
 }
 
-/// Compares two names. Most differ in their first byte, which saves a call of `memcmp`.
+/// Compares two names. It compares their first bytes first, which for most names saves a call of `memcmp`.
 #[inline]
 fn compare_names(one: &str, other: &str) -> Ordering {
     one.as_bytes().first().cmp(&other.as_bytes().first()).then_with(|| one.cmp(other))

@@ -1,4 +1,4 @@
-//! [`Alphabet`] keeps the automata of patterns with Unicode classes small.
+//! [`Alphabet`] keeps the automata of regular expressions (*patterns*) with Unicode classes small.
 //!
 //! An automaton over bytes needs hundreds of states for `\pL`, and has a copy of them for each repetition of
 //! `\pL{1,255}`. But a pattern distinguishes only a few sets of characters. So each set is replaced by one
@@ -113,7 +113,8 @@ fn restrict_classes(hir: Hir, kept: &ClassUnicode) -> Hir {
             class.intersect(kept);
             Hir::class(Class::Unicode(class))
         }
-        // The group keeps a repetition of a repetition from being printed as a lazy one.
+        // Wrap the repeated part in a group. Otherwise a nested repetition such as `(?:a+)?` could be printed as `a+?`,
+        // which is a lazy repetition.
         HirKind::Repetition(own) => {
             let sub = Box::new(restrict_classes(*own.sub, kept));
             let sub = Box::new(Hir::capture(regex_syntax::hir::Capture { index: 1, name: None, sub }));

@@ -58,7 +58,8 @@ mod tests {
         assert_eq!(pod, expected, "filling again changes nothing");
     }
 
-    /// A Service port gets its protocol, and a Deployment gets no zeros.
+    /// A Service port gets its protocol, but the absent fields of a Deployment have no declared default and are not set
+    /// to zero values.
     #[test]
     fn fields_without_default_stay_absent() {
         let services = registry().resource("", "v1", "services").expect("served");

@@ -181,7 +181,7 @@ fn group(from: &str) -> Result<(String, &str), String> {
                     group.extend(with(false));
                 }
 
-                // `(?)`, without a flag, is valid only in Go.
+                // Write `(?)`, which only Go accepts, as the empty group `(?:)`.
                 if flags.is_empty() && c == ')' {
                     group.push(':');
                 }

@@ -35,7 +35,7 @@ pub enum InitialStatus {
     Absent,
     /// The client's status is replaced by the result of this function of the object.
     Computed(fn(&Value) -> Value),
-    /// The client's status is kept: nodes register with their status, and data kinds have none.
+    /// The client's status is kept: Nodes register with their status, and kinds such as ConfigMap have none.
     AsSent,
 }
 
@@ -132,7 +132,8 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
             .defaults(pod::defaults)
             .status(InitialStatus::Computed(pod::initial_status))
             .prepare(pod::prepare)
-            // Old kubelets send owner references that garbage collection cannot follow.
+            // A status update cannot change owner references, because old kubelets send ones that garbage collection
+            // cannot follow.
             .status_leaves(&["ownerReferences"]),
     ),
     ("", "PodTemplate", Hooks::new().defaults(|object| pod::template(object, &["template"]))),
@@ -417,7 +418,7 @@ pub fn prepare_for_create(kind: &Kind, object: &mut Value) {
             InitialStatus::AsSent => {}
             InitialStatus::Absent => {
                 field::remove(object, &["status"]);
-                // The status itself may have a default.
+                // Set the defaults again, because the schema may have a default for the status itself.
                 complete(kind, object);
             }
             InitialStatus::Empty => {

@@ -161,8 +161,8 @@ impl SystemObject {
         identify(self.content.clone(), own, self.namespace)
     }
 
-    /// Whether nothing is missing in the stored object, judged by a search for substrings. Parsing the default roles of
-    /// all clusters would take a new leader too long.
+    /// Whether nothing is missing in the stored object, judged by a search for substrings. A new Raft leader checks the
+    /// default roles of all clusters, and parsing them would take too long.
     #[must_use]
     pub fn is_intact(&self, stored: &[u8]) -> bool {
         std::str::from_utf8(stored).is_ok_and(|stored| self.marks.iter().all(|mark| stored.contains(mark)))
@@ -184,7 +184,7 @@ impl SystemObject {
             }
         }
 
-        // A controller maintains the rules of aggregated roles.
+        // Do not add rules to an aggregated role, because a controller maintains them.
         let is_aggregated = self.content.get("aggregationRule").is_some();
         let lists = [&["aggregationRule", "clusterRoleSelectors"][..], &["subjects"], &["rules"]];
         for path in lists.into_iter().filter(|path| !(is_aggregated && path.contains(&"rules"))) {
@@ -279,7 +279,7 @@ mod tests {
         }
     }
 
-    /// Each role with a binding exists, and each list of words has no word twice.
+    /// The role of each binding exists, and no list in a rule, such as its verbs, has a duplicate.
     #[test]
     fn bindings_have_roles() {
         for own in cluster_objects().iter().filter(|own| own.resource == "clusterrolebindings") {
@@ -293,7 +293,8 @@ mod tests {
         }
     }
 
-    /// Earlier releases have stored the roles without rules. The rules that users have added to a role stay.
+    /// A role that lacks default rules, as earlier releases stored it, gets them. The rules that users have added to
+    /// the role stay.
     #[test]
     fn roles_are_repaired() {
         let view = object("clusterroles", "system:aggregate-to-view");

@@ -44,8 +44,8 @@ use crate::kinds::Kind;
 use crate::kinds::crd::WrittenPart;
 
 pub(crate) const IMMUTABLE: &str = "field is immutable";
-/// The number of errors at which the checks stop. An error takes a hundred times the bytes of an empty value that
-/// causes it.
+/// The number of errors at which the checks stop. This limits memory: an empty value of a few bytes can cause an error
+/// that is a hundred times as large.
 const ERRORS_MAX: usize = 10_000;
 /// The length at which a name is cut if the error of each item of a list repeats it. No valid name is this long.
 const REPEATED_NAME_BYTES_MAX: usize = 256;
@@ -98,7 +98,7 @@ fn check_object(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> 
         declared::check(kind, new, old, &mut findings);
     }
 
-    // A table may repeat a rule of the hooks.
+    // Remove duplicate errors, because a rule table may repeat a check of the kind's hooks.
     if findings.errors.len() < ERRORS_MAX {
         let mut seen = HashSet::new();
         findings.errors.retain(|error| seen.insert(error.to_string()));
@@ -143,7 +143,8 @@ pub fn check_status(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
 /// Removes from `errors` one match for each of `known`, the errors of the stored object. List indexes are ignored,
 /// since an item may have moved.
 pub(crate) fn drop_known(errors: &mut Vec<FieldError>, known: &[FieldError]) {
-    // The checks have stopped early, so they may have missed a new error.
+    // Keep all errors if the checks have stopped at the limit, because they may have missed a new error, and the update
+    // must not pass as valid.
     if errors.len() >= ERRORS_MAX {
         return;
     }

@@ -119,13 +119,13 @@ pub fn resources(list: &Value) -> Value {
     let mut all: BTreeMap<&str, Value> = BTreeMap::new();
     for entry in listed {
         let text = |field| field::text_or_empty(entry, &[field]);
-        // Clients fail on a document in which one field has another type.
+        // Keep only the strings of a list, because clients fail on the whole document if one field has the wrong type.
         let words = |field| field::items(entry, &[field]).iter().filter_map(Value::as_str).collect::<Vec<_>>();
         let kind = json!({"group": text("group"), "version": text("version"), "kind": text("kind")});
         let scope = if field::flag(entry, &["namespaced"]) { "Namespaced" } else { "Cluster" };
 
         if let Some((parent, name)) = text("name").split_once('/') {
-            // Metrics adapters list subresources without their parent resource.
+            // Add the parent resource if it is missing, because metrics adapters list subresources without it.
             let parent = all.entry(parent).or_insert_with(|| {
                 json!({"resource": parent, "scope": scope, "singularResource": "", "verbs": null,
                     "responseKind": {"group": "", "version": "", "kind": ""}})

@@ -37,7 +37,7 @@ pub enum Format {
     V3,
 }
 
-/// The writers for one part of a document, which adds to its paths and to its definitions.
+/// The two writers for one part of a document: one for the document's paths, and one for its definitions.
 pub struct PartWriters<'o> {
     pub paths: &'o mut dyn Write,
     pub definitions: &'o mut dyn Write,
@@ -239,7 +239,7 @@ fn definition_of(kind: &Kind, name: &str) -> String {
 
     let parts: Vec<&str> = kind.group.rsplit('.').chain([&*kind.version, name]).collect();
     let definition = parts.join(".");
-    // A custom kind must not replace a type of Kubernetes.
+    // Add a suffix if the name is taken, because a custom kind must not replace a type of Kubernetes.
     if registry().types().id(&definition).is_some() { format!("{definition}_v2") } else { definition }
 }
 

@@ -92,10 +92,10 @@ impl Criteria {
         Self { rules: self.rules.filter(|rules| !rules.is_empty()), ..self }
     }
 
-    /// Whether a rule may match such requests, in some version.
+    /// Whether a rule may match requests for `action`, in some API version.
     pub(super) fn may_match(&self, action: Action<'_>) -> bool {
         let may_match = |rule: &Rule| {
-            // Only Events are served in two groups.
+            // Ignore the group for Events, the only resource that is served in two groups.
             rule.matches_action(action) && (lists(&rule.groups, &action.kind.group) || action.kind.plural == "events")
         };
         self.rules.as_ref().is_none_or(|rules| rules.iter().any(may_match))

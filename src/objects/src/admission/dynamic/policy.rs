@@ -281,7 +281,7 @@ impl Policy {
                 let source = format!("ValidatingAdmissionPolicy '{}' with binding '{}'", self.name, binding.name);
                 remarks.warn(format_args!("Validation failed for {source}: {message}"));
             }
-            // As upstream, the audit log has the first failure.
+            // Record only the first failure in the audit log, as Kubernetes does.
             if binding.has_action("Audit") && remarks.annotations.iter().all(|(key, _)| key != FAILURES) {
                 let failure = json!([{
                     "message": message, "policy": self.name, "binding": binding.name,

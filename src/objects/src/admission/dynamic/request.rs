@@ -27,7 +27,7 @@ pub struct Author {
 pub struct AdmissionRequest {
     question: Arc<Question>,
     author: Arc<Author>,
-    /// The resource in the version that has matched.
+    /// The resource, in the API version that the rules of the webhook or policy have matched.
     pub version: Arc<Kind>,
     /// The new object; null for a deletion.
     pub object: Value,
@@ -48,7 +48,8 @@ impl AdmissionRequest {
             (question.object.clone(), question.old.clone())
         };
 
-        // Kubernetes sets these fields only after the mutations of a new object, and webhooks rely on their absence.
+        // Hide the uid, the creation time, the generation and a generated name while a new object is mutated.
+        // Kubernetes sets them only after the mutations, and webhooks rely on their absence.
         let is_before_creation = question.phase == Phase::Mutate
             && question.operation == Operation::Create
             && question.subresource.is_empty();
@@ -110,8 +111,8 @@ impl AdmissionRequest {
     pub(super) fn complete(&self, object: &mut Value) {
         if self.has_own_kind() {
             hooks::complete(&self.version, object);
-            // Only the defaults up to `Rules::LEVEL_2` are set here. The chain adds the defaults of later levels after
-            // the last webhook or policy has run.
+            // `Rules` numbers the successive sets of defaults and validation. Only the defaults up to level 2 are set
+            // here. The admission chain adds those of later levels after the last webhook or policy has run.
             validate::set_defaults(&self.version, object, validate::Rules::LEVEL_2);
         }
     }

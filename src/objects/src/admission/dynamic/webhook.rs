@@ -72,7 +72,7 @@ impl Webhook {
         }
     }
 
-    /// Whether its match conditions select the request.
+    /// Whether the webhook's match conditions select the request.
     ///
     /// # Errors
     /// A condition fails, and the failure policy is `Fail`.
@@ -245,8 +245,8 @@ impl Webhook {
         Status { details, ..Status::new(nearest, message) }.decided(code, &reason)
     }
 
-    /// Applies the failure policy to the outcome of a call, and records the call for the audit log under its `round` of
-    /// invocation and the webhook's `index`.
+    /// Applies the failure policy to the outcome of a call, and records the call for the audit log under its `round`
+    /// (the first invocation or the reinvocation) and the webhook's `index`.
     ///
     /// # Errors
     /// The request is refused.

@@ -120,7 +120,7 @@ const CHECKS: [Check; 20] = [
 enum Exemption {
     None,
     Windows,
-    /// Root in a user namespace is not root on the node.
+    /// Pods with their own user namespace are exempt, because root in a user namespace is not root on the node.
     UserNamespace,
 }
 

@@ -109,6 +109,6 @@ impl Policy {
 fn parse_minor(version: &str) -> Option<u64> {
     let digits = version.strip_prefix("v1.")?;
     let minor: i64 = digits.parse().ok()?;
-    // No sign and no leading zero.
+    // Compare with the formatted number, to refuse a sign or a leading zero.
     u64::try_from(minor).ok().filter(|minor| minor.to_string() == digits)
 }

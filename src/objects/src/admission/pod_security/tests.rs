@@ -1,5 +1,7 @@
 //! Tests of Pod Security admission: the checks against verdicts recorded from Kubernetes, and the refusals and warnings
 //! for each kind of write.
+//!
+//! The *floor* is the minimum Pod Security level that the operator sets for all namespaces.
 
 use std::cell::RefCell;
 
@@ -39,7 +41,8 @@ fn pods_get_the_verdicts_of_upstream() {
     }
 }
 
-/// From 1.35 on, a Pod in a user namespace may run as root, and under `baseline` have all of `/proc`.
+/// From Kubernetes 1.35 on, a Pod in a user namespace may run as root, and under `baseline` it may mount `/proc`
+/// unmasked.
 #[test]
 fn later_versions_relax_the_checks_for_user_namespaces() {
     let context = json!({"procMount": "Unmasked", "runAsUser": 0, "allowPrivilegeEscalation": false,
@@ -60,7 +63,8 @@ fn later_versions_relax_the_checks_for_user_namespaces() {
     }
 }
 
-/// A host with one namespace `n`, which collects the warnings and audit annotations of admission.
+/// A `Host` (the admission chain's view of the cluster) with one namespace `n`. It collects the warnings and audit
+/// annotations of admission.
 #[derive(Default)]
 struct Namespace {
     labels: Value,
@@ -284,8 +288,8 @@ fn no_label_lowers_the_floor() {
     }
 }
 
-/// Volumes that predate the floor (the minimum Pod Security level of all namespaces) can still be updated if their path
-/// stays the same, and so can be deleted.
+/// A floor above `privileged` refuses PersistentVolumes that name a path on a node. Volumes that predate the floor can
+/// still be updated if their path stays the same, so that their finalizers can be removed.
 #[test]
 fn a_floor_refuses_volumes_with_paths_of_the_node() {
     let host = Namespace { floor: Level::Baseline, ..Namespace::default() };

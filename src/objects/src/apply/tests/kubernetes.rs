@@ -96,8 +96,8 @@ fn pod(containers: &Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "default"}, "spec": {"containers": containers}})
 }
 
-/// An object may have two variables with the same name. An apply keeps or replaces both, and must not contain
-/// duplicates itself.
+/// A container may have two environment variables with the same name. An apply keeps or replaces both, and must not
+/// contain duplicates itself.
 #[test]
 fn apply_works_on_objects_with_duplicate_keys() {
     let twice = json!([{"name": "X", "value": "1"}, {"name": "Y"}, {"name": "X", "value": "2"}]);
@@ -242,7 +242,8 @@ fn records_sent_by_clients() {
     }
 }
 
-/// Controllers own the status of an object and what they created, without a record for each write.
+/// Controllers own an object's status, and all fields of the objects that they created. Their record does not change
+/// with each write.
 #[test]
 fn controllers_own_status_and_dependents() {
     let mut live = created(deployments(), deployment("a"), "creator");

@@ -93,7 +93,8 @@ fn kubernetes_own_library_agrees() {
             let mut named = theirs["conflicts"].as_array().cloned().unwrap_or_default();
             named.dedup();
             if theirs["conflicts"].as_array().is_some_and(|all| all.len() != named.len()) {
-                // Old versions of the library sometimes name a field twice instead of naming another one.
+                // Skip the rest of this sequence, because old versions of the library sometimes list one conflicting
+                // field twice and omit another.
                 break;
             }
             let theirs = json!({
@@ -125,7 +126,7 @@ fn start(directory: &Path) -> Child {
     let package = directory.join("src/oracle");
     std::fs::create_dir_all(&package).expect("a directory");
     std::fs::write(package.join("main.go"), PROGRAM).expect("written");
-    // Without a module, Go does not find packages whose path ends with a version.
+    // Write a `go.mod`, because without a module Go does not find packages whose path ends with a version.
     std::fs::write(package.join("go.mod"), "module oracle\n").expect("written");
 
     let built = Command::new("go")

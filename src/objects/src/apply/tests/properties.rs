@@ -106,8 +106,8 @@ impl std::fmt::Debug for World {
     }
 }
 
-/// An empty map that one manager owns stays when another removes the last fields in it. As in Kubernetes, it is removed
-/// if an empty list is left in it.
+/// An empty map that one manager owns stays when another manager removes the last fields in it. As in Kubernetes, the
+/// map is removed if an empty list is left in it.
 #[test]
 fn an_owned_empty_map_stays() {
     let cases = [

@@ -28,7 +28,7 @@ fn check(kind: &Kind, served: Value, stored: Value) {
     assert_eq!(value(kind, converted, FieldValidation::Strict).expect("fits").object, served);
 }
 
-/// An Event has all its fields under the names of the other group.
+/// An Event of `events.k8s.io` is stored with all its fields, under their names in the core group.
 #[test]
 fn events_change_names() {
     check(
@@ -44,7 +44,7 @@ fn events_change_names() {
     );
 }
 
-/// A CPU target becomes a metric.
+/// The CPU target of an `autoscaling/v1` autoscaler becomes a metric in `v2`.
 #[test]
 fn a_cpu_target_is_a_metric() {
     let scaled = json!({"kind": "Deployment", "name": "d"});

@@ -29,7 +29,8 @@ pub(super) fn time(text: &str, precision: Precision) -> Result<String, String> {
         return Err(fail());
     }
 
-    // jiff cannot represent the end of the year 9999, so such a time is parsed 400 years earlier.
+    // jiff cannot represent the end of the year 9999, so such a time is parsed 400 years earlier, and the years are
+    // added back when it is formatted.
     let rendered = match text.strip_prefix("9999-") {
         Some(rest) => format!("9599-{rest}").parse().ok().and_then(|time| render_later(time, precision)),
         None => text.parse().ok().and_then(|time| render(time, precision)),
@@ -58,7 +59,8 @@ pub(super) fn time_of(seconds: i64, nanos: i64, precision: Precision) -> Result<
 /// The seconds in 400 years, after which the Gregorian calendar repeats.
 const CYCLE_SECONDS: i64 = 146_097 * 86_400;
 
-/// Renders the time 400 years later: a `Timestamp` lacks the last day of the year 9999.
+/// Formats `time` with 400 years added. Callers subtract those years first, because a `Timestamp` cannot represent the
+/// last day of the year 9999.
 fn render_later(time: Timestamp, precision: Precision) -> Option<String> {
     let text = render(time, precision)?;
     let (year, rest) = text.split_once('-')?;

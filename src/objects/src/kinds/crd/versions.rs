@@ -69,7 +69,7 @@ pub enum Purpose {
 pub trait Converter: fmt::Debug + Send + Sync {
     /// Returns `object` in the version `to`, such as `example.com/v1`.
     ///
-    /// `None` if the webhook has not been asked yet, or if it cannot convert the object. The caller gives up, and starts
-    /// again once the webhook has answered.
+    /// Returns `None` if the webhook has not been asked yet, or if it cannot convert the object. The caller then
+    /// abandons its operation, and starts it again once the webhook has answered.
     fn convert(&self, object: &Value, to: &str, purpose: Purpose) -> Option<Value>;
 }

@@ -1,8 +1,8 @@
 //! Parses the text of the kinds table, which describes the built-in kinds and their types, into a [`Registry`].
 //!
-//! Its lines, sorted by the generator, are `type NAME [atomic] [preserve] [gvk=..]` followed by indented fields,
-//! `type NAME = SHAPE` for types with a special form, and `kind GROUP/VERSION KIND key=value..` followed by indented `sub`
-//! lines. Parsed strings borrow from the text.
+//! The table is generated and sorted. Its lines are `type NAME [atomic] [preserve] [gvk=..]` followed by indented
+//! fields, `type NAME = SHAPE` for types with a special form, and `kind GROUP/VERSION KIND key=value..` followed by
+//! indented `sub` lines for subresources. Parsed strings borrow from the text.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -10,13 +10,13 @@ use super::meter::Failure;
 use super::special::Special;
 use super::value::Val;
 
-/// The cost of `check`, as in Kubernetes. The limit of an expression has room for two checks.
+/// The cost of `check`, as in Kubernetes. The cost limit of one expression allows two checks.
 const CHECK_COST: u64 = 350_000;
 
 /// The request that an expression asks the authorizer about.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessCheck {
-    /// The namespace and name of the service account to check; `None` for the user of the admitted request.
+    /// The namespace and name of the service account to check; `None` for the user whose request is in admission.
     pub service_account: Option<(String, String)>,
     /// The URL path of a request that is not about a resource.
     pub path: Option<String>,

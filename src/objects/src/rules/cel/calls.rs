@@ -1,5 +1,7 @@
 //! Evaluates calls of CEL functions: conversions, parts of times, regular expressions, and the functions of the types
 //! that Kubernetes adds. The functions of strings and lists are in `text` and `lists`.
+//!
+//! The `Meter` limits an evaluation. It counts the cost that Kubernetes defines, any further work, and memory.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -109,7 +111,7 @@ pub(super) fn call<'a>(
             [time, zone @ ..],
         ) => {
             meter.charge(1)?;
-            // Looking up a zone takes longer than Kubernetes charges.
+            // Count extra work for a time zone, because looking it up takes longer than Kubernetes' cost suggests.
             meter.work(if zone.is_empty() { 0 } else { 100 })?;
             part(call, time, zone.first())
         }
@@ -330,7 +332,7 @@ fn special_call<'a>(call: Call, value: &Val<'a>, rest: &[Val<'a>], meter: &mut M
 fn parse<'a>(call: Call, text: &str, option: Option<&Val<'a>>, meter: &mut Meter) -> Outcome<'a> {
     meter.scan(text.len())?;
     meter.charge(1)?;
-    // Parsed values are not much larger than their text.
+    // Charge an upper estimate of the memory: a parsed value is not much larger than its text.
     meter.allocate(4 * text.len() + 64)?;
 
     let semver = || match option {
@@ -387,7 +389,7 @@ fn quantity_call<'a>(call: Call, amount: Amount, rest: &[Val<'a>]) -> Outcome<'a
         (Call::Sign, _) => Val::Int(quantity.nano().signum() as i64),
         (Call::IsInteger, _) => Val::Bool(amount.integer().is_some()),
         (Call::AsInteger, _) => Val::Int(amount.integer().ok_or(Failure::text("cannot convert value to integer"))?),
-        // Parsing rounds correctly, which division might not.
+        // Convert through decimal text, because parsing rounds correctly, while dividing by 10^9 might not.
         (Call::AsApproximateFloat, _) => {
             Val::Double(format!("{}e-9", quantity.nano()).parse().map_err(|_| Failure::NoOverload)?)
         }

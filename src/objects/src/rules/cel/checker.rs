@@ -80,7 +80,7 @@ fn type_named(name: &str) -> Option<Type> {
 
 /// Returns the dotted name that the expression is, such as `google.protobuf.Duration`.
 fn qualified(expr: &Expr) -> Option<String> {
-    // No known name has more parts.
+    // Skip deeper expressions, because no known type or function name has more than three parts.
     if expr.depth > 3 {
         return None;
     }
@@ -159,7 +159,8 @@ impl Checker {
     }
 
     fn select(&mut self, expr: &Expr, operand: &Expr, field: &str, optional: bool) -> Node {
-        // Some variables have a dot in their name. A macro's variable that is named like the first part hides them.
+        // Read `first.field` as one variable if a variable has that dotted name, unless a macro's variable named
+        // `first` hides it.
         if let ExprKind::Name(first) = &operand.kind
             && !optional
         {
@@ -307,7 +308,8 @@ impl Checker {
             Call::Matches | Call::Find | Call::FindAll => {
                 if self.pattern_bytes <= PATTERN_BYTES_MAX {
                     pattern = Pattern::new(text).ok();
-                    // A pattern that is refused may have taken as long to compile as the largest allowed one.
+                    // Count a refused pattern with the maximum size, because compiling it may have taken as long as for
+                    // the largest allowed pattern.
                     self.pattern_bytes += pattern.as_ref().map_or(PROGRAM_BYTES_MAX, Pattern::bytes);
                 }
                 if self.pattern_bytes > PATTERN_BYTES_MAX {

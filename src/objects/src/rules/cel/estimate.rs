@@ -80,7 +80,8 @@ pub(crate) fn estimate(node: &Node, variables: &[&Declared]) -> u64 {
 }
 
 impl<'a> Estimator<'a> {
-    /// Returns the place of a part of a value. Like Kubernetes, treats a part of a calculated value as the root.
+    /// Returns the place of a part of a value. Like Kubernetes, gives a part of a calculated value the place of the
+    /// first variable.
     fn below(&self, place: Place<'a>, part: impl FnOnce(&'a Declared) -> Place<'a>) -> Place<'a> {
         match place {
             Place::None => self.root,
@@ -93,7 +94,8 @@ impl<'a> Estimator<'a> {
         self.below(place, |declared| declared.elements().map_or(Place::Unknown, |elements| Place::At(elements)))
     }
 
-    /// Finds the size of a value whose cost is known.
+    /// Fills in the size of the estimate `known`, if it has none, from the value's place in the schema or from its
+    /// type.
     pub(super) fn sized(&self, mut known: Estimate<'a>, ty: &Type) -> Estimate<'a> {
         if known.size.is_none() {
             known.size = match known.place {
@@ -118,7 +120,7 @@ impl<'a> Estimator<'a> {
                 let known = self.variables.get(*number).copied().unwrap_or_else(|| made(0));
                 Estimate { cost: 1, ..known }
             }
-            // Kubernetes sizes every name like the first variable.
+            // Give a type name the size of the first variable, as Kubernetes does.
             NodeKind::Type(_) => Estimate { place: self.root, ..made(1) },
             NodeKind::Select { operand, field, optional } => {
                 let inner = self.node(operand);
@@ -205,7 +207,8 @@ impl<'a> Estimator<'a> {
             self.variables.truncate(fold.first);
             self.variables.push(value);
             let body = self.node(&fold.body);
-            // The optional value is evaluated twice.
+            // Count the cost of the optional value twice, because Kubernetes' expansion of the macro evaluates it
+            // twice.
             let cost = range.cost.saturating_mul(2).saturating_add(body.cost).saturating_add(13);
             return Estimate { cost, size: None, elements: None, place: Place::None };
         }

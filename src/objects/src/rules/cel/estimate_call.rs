@@ -82,7 +82,7 @@ pub(super) fn call<'a>(
         Call::ToText if matches!(ty(0), Type::Bytes) => {
             sized(tenth(first.max), Some(Size { min: first.min / 4, max: first.max }))
         }
-        // A `dyn` value may be bytes, whose size is known.
+        // Bound the result by the size of the argument, because a `dyn` value may be bytes.
         Call::ToText if matches!(ty(0), Type::Dyn) => sized(1, Some(Size { min: 0, ..first })),
         Call::StartsWith | Call::EndsWith => plain(tenth(second.max)),
         Call::Contains => plain(tenth(first.max).saturating_mul(tenth(second.max))),

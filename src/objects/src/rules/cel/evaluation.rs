@@ -373,7 +373,7 @@ impl<'a> Evaluation<'a> {
             }
 
             this.meter.charge(LIST_COST + 2)?;
-            // Twice the size of an item, because a growing list is copied from time to time.
+            // Charge memory for two items, because a growing list is copied from time to time.
             this.meter.allocate_items(2)?;
             values.push(this.run(&fold.body)?);
             Ok(false)

@@ -96,14 +96,15 @@ impl Expression {
     /// null.
     ///
     /// # Errors
-    /// When the expression fails, has too much to do, or returns something else.
+    /// When the expression fails, exceeds its cost limit, or returns a value of another type.
     pub fn evaluate(&self, values: &[&Value]) -> Result<Value, String> {
         if values.len() != self.variables.len() {
             return Err(format!("it has {} variables, but got {} values", self.variables.len(), values.len()));
         }
 
-        // Numbers in the claims of a token are doubles in Kubernetes, and were integers in earlier releases. So the
-        // expression is tried with both, and rules written for either work.
+        // Evaluate with whole numbers as integers, and after an error again as doubles, so that expressions written for
+        // either type work. The numbers in the claims of an authentication token are doubles in Kubernetes, and were
+        // integers in earlier releases of `quiltd`.
         let outcome = match self.run(values, Numbers::Integers) {
             Err(Failure::Error(_) | Failure::NoOverload) => self.run(values, Numbers::Doubles),
             outcome => outcome,
@@ -311,7 +312,7 @@ mod tests {
         }
     }
 
-    /// An expression cannot keep a replica busy.
+    /// An expensive expression fails at the cost limit, so that it cannot use up the server's CPU.
     #[test]
     fn work_is_limited() {
         let many: Vec<u32> = (0..2000).collect();

@@ -60,7 +60,7 @@ fn clause_text(
     out: &mut String,
     meter: &mut Meter,
 ) -> Result<(), Failure> {
-    // No number is longer than this, whatever its precision.
+    // Charge 512 bytes of memory, which is enough for any formatted number, whatever its precision.
     meter.allocate(512)?;
 
     let wrong = || Failure::from(format!("error during formatting: type {} is not for %{clause}", value.type_name()));

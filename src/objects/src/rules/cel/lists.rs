@@ -105,7 +105,8 @@ fn contains(items: &[Val<'_>], item: &Val<'_>, meter: &mut Meter) -> Result<bool
 fn sum<'a>(list: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     scan(list, meter)?;
     let mut items = items(list)?.into_iter();
-    // The type of an empty sum is not known here. An `int` zero equals a zero of any other type.
+    // Return an `int` zero for an empty list, whose item type is not known here. That zero equals the zero of any other
+    // numeric type.
     let Some(mut sum) = items.next() else { return Ok(Val::Int(0)) };
 
     for item in items {

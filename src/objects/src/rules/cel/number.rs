@@ -19,7 +19,8 @@ pub(super) fn compare(whole: i128, double: f64) -> Option<Ordering> {
         return None;
     }
 
-    // A `double` beyond the range of an i128 saturates at the bound, which is beyond `whole` too.
+    // The cast saturates for a `double` beyond the range of `i128`. The order is still right, because `whole` has at
+    // most 64 bits.
     match whole.cmp(&(double as i128)) {
         Ordering::Equal => 0.0_f64.partial_cmp(&double.fract()),
         order => Some(order),

@@ -141,7 +141,8 @@ pub(super) fn add<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<'a
 fn concatenate<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     let count = a.size() + b.size();
     meter.allocate_items(count)?;
-    // Copying is cheap but not free. In Kubernetes it is free, because the new list refers to the old ones.
+    // Charge a little for copying the items. Kubernetes charges nothing, because its new list only refers to the old
+    // ones.
     meter.work(count as u64)?;
 
     let mut items = Vec::with_capacity(count);

@@ -1,7 +1,8 @@
 //! [`Pattern`]: a regular expression of CEL, in Go's syntax, whose searches take a limited time.
 //!
-//! The time of a search is proportional to the length of the text plus the states of the automaton that it has to
-//! build. Their number is limited, and [`Scratch::bytes`] returns their size, so that the caller can charge for them.
+//! The time of a search is proportional to the length of the text plus the number of automaton states that the search
+//! has to build. That number is limited, and [`Scratch::bytes`] returns the size of the states, so that the caller can
+//! count them towards the cost limit of the CEL expression.
 
 use std::fmt;
 

@@ -128,8 +128,8 @@ impl Environment {
             ("namespaceObject", namespace),
             ("authorizer", Type::Authorization("Authorizer")),
             ("authorizer.requestResource", Type::Authorization("ResourceCheck")),
-            // Each defined variable has a dotted name of its own. This entry only provides the error about an undefined
-            // one.
+            // Each variable that the policy defines gets an entry of its own, named `variables.NAME`. This empty object
+            // only makes a reference to any other name fail with "undefined field".
             ("variables", Type::from_declared(&Declared::object([]))),
         ];
 
@@ -277,7 +277,8 @@ fn describe(failure: &Failure) -> &str {
     }
 }
 
-/// Converts a result to JSON. The copy is charged, since a result may refer to one large value many times.
+/// Converts a result to JSON. The memory of the copy is charged to `meter`, since a result may refer to one large value
+/// many times.
 fn to_json(value: &Val<'_>, depth: usize, meter: &mut Meter) -> Result<Value, Failure> {
     if depth > MAX_DEPTH {
         return Err(format!("the result nests deeper than {MAX_DEPTH} levels").into());
@@ -314,7 +315,7 @@ mod tests {
 
     use super::*;
 
-    /// Allows everything, and says what it was asked.
+    /// An authorizer that allows everything, and describes the checked request in its reason.
     fn echo(check: &AccessCheck) -> Decision {
         let AccessCheck { service_account, path, group, resource, subresource, namespace, name, verb, .. } = check;
         let reason = format!("{service_account:?} {path:?} {verb} {group}/{resource}/{subresource} {namespace}/{name}");

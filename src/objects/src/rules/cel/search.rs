@@ -6,7 +6,7 @@ use super::meter::{Failure, Meter};
 use super::pattern::{Pattern, Scratch, TooComplex};
 use super::program::CallPattern;
 
-/// The number of compiled patterns that are kept, apart from literals.
+/// The maximum number of cached patterns that were compiled during the evaluation. Literal patterns do not count.
 const DYNAMIC_MAX: usize = 8;
 /// The cost of compiling the smallest pattern.
 const COMPILE_COST: u64 = 300;

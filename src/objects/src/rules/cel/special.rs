@@ -24,8 +24,8 @@ pub(crate) enum Special {
 #[derive(Clone, Copy, Debug, Eq)]
 pub(crate) struct Amount {
     pub(super) quantity: Quantity,
-    /// Whether Kubernetes holds the quantity as an integer. That depends on how it was written: it does not for `1.5Gi`
-    /// or `1000m`.
+    /// Whether Kubernetes represents the quantity as an integer. That depends on how the quantity was written: `1.5Gi`
+    /// and `1000m` are not integers, although their values are whole.
     pub(super) is_integer: bool,
 }
 
@@ -47,7 +47,8 @@ impl Amount {
 
         let is_integer = match ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"].iter().position(|own| *own == suffix) {
             Some(step) => fraction.is_empty() && digits + 3 * (step + 1) < 15,
-            // The last digit must count whole units.
+            // With a decimal suffix, it is an integer only if the place value of the last digit is whole: 100 in
+            // `1.5k`, but not 0.001 in `1000m`.
             None => {
                 let last =
                     if fraction.is_empty() { "1".to_owned() } else { format!("0.{:0>1$}", 1, fraction.len().min(99)) };
@@ -324,7 +325,8 @@ impl Format {
     /// Returns the errors of `text`. Empty if it has this format.
     pub(super) fn errors(self, text: &str) -> Vec<String> {
         use base64::Engine as _;
-        // A prefix may end with a dash, because something follows it.
+        // A name prefix may end with a dash, because more characters will follow it. So replace that dash by a letter
+        // before checking.
         let prefix = || text.strip_suffix('-').map_or_else(|| text.to_owned(), |start| format!("{start}a"));
         let unless = |valid: bool, error: &str| if valid { Vec::new() } else { vec![error.to_owned()] };
 

@@ -153,7 +153,7 @@ impl fmt::Display for Type {
 #[derive(Debug, Default)]
 pub(crate) struct Unknowns {
     known: Vec<Option<Type>>,
-    /// The replaced entries, newest last, to undo an attempt.
+    /// The earlier values of changed entries of `known`, newest last, so that a failed unification can be undone.
     changes: Vec<(u32, Option<Type>)>,
 }
 
@@ -266,7 +266,7 @@ impl Unknowns {
             }
             (Type::Object(to), Type::Object(from)) => Arc::ptr_eq(&to, &from),
             (Type::Authorization(to), Type::Authorization(from)) => to == from,
-            // All types are values of the same type.
+            // Any two type values, such as `int` and `string`, are compatible, because both have the type `type`.
             (Type::Meta(_), Type::Meta(_)) => true,
             (to, from) => std::mem::discriminant(&to) == std::mem::discriminant(&from),
         }

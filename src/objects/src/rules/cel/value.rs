@@ -362,7 +362,8 @@ fn equal_maps(a: &Val<'_>, b: &Val<'_>, meter: &mut Meter) -> Result<bool, Failu
                 (Some(field), Some(other)) if !value.is_null() && !other_value.is_null() => {
                     equal(&read(value, field)?, &read(other_value, other)?, meter)?
                 }
-                // Expressions cannot see the field, but it is part of the value.
+                // Compare an undeclared or null field as plain JSON. Expressions cannot see it, but it is part of the
+                // value.
                 _ => equal_json(value, other_value, meter)?,
             };
             if !same {

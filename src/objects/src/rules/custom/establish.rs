@@ -14,7 +14,8 @@ pub const ESTABLISHED: Outcome = ("True", "InitialNamesAccepted", "the initial n
 /// The finalizer that keeps a definition until its objects are deleted.
 pub const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-/// Accepts the names of a complete definition. The caller has checked that they are free.
+/// Accepts the names of a complete definition, marks it as established, and adds the finalizer. The caller has checked
+/// that no other definition uses the names.
 pub fn establish(definition: &mut Value, now: &str) {
     let names = field::get(definition, &["spec", "names"]).cloned();
     field::set_or_remove(definition, &["status", "acceptedNames"], names);

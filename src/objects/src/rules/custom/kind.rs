@@ -13,8 +13,8 @@ use crate::kinds::registry::registry;
 use crate::kinds::schema::{Gvk, Text};
 use crate::kinds::{Generation, Kind, Origin, Scope, Subresource, Verb, api_version, rank_version};
 
-/// The limit for the copies of the names and of the conversion settings, of which each served version has one. The
-/// versions beyond this limit are not served.
+/// Each served version gets its own copy of the definition's names and conversion settings. This limits the total size
+/// of those copies. Versions that would exceed it are not served.
 const COPIED_BYTES_MAX: usize = 8 << 20;
 /// The factor by which short names take more room in memory than in JSON.
 const NAMES_WEIGHT: usize = 16;
@@ -134,7 +134,7 @@ fn kind(
     }
 }
 
-/// Returns the accepted names, or the requested names until the controller has checked them.
+/// Returns `status.acceptedNames`, or `spec.names` if the controller of definitions has not accepted any names yet.
 fn names(definition: &Value) -> &Value {
     let accepted = field::get(definition, &["status", "acceptedNames"]);
     accepted

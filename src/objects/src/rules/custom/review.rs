@@ -362,7 +362,8 @@ mod tests {
             assert!(refused.starts_with(&format!("{HOOK} {expected}")), "{refused}");
         }
 
-        // Objects in another order have other names.
+        // An answer with the objects in another order is refused, because their names then differ from those in the
+        // request.
         let swapped = read("v1", &[database("a"), database("b")], &answer(&[converted("b"), converted("a")]));
         assert_eq!(
             swapped.expect_err("refused"),

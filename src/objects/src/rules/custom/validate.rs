@@ -25,7 +25,8 @@ impl Version {
             return;
         }
 
-        // CEL rules rely on values that match the schema. They see the whole object, even if only the status changes.
+        // Skip the CEL rules if the object has errors that they cannot cope with, because they rely on values that
+        // match the schema. When they run, they see the whole object, even if only the status changes.
         if errors.iter().any(|error| error.reason.prevents_rules()) {
             let detail = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
             errors.push(FieldError::invalid(&Path::new("<nil>"), &Value::Null, detail));

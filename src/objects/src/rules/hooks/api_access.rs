@@ -15,8 +15,8 @@ const VOLUME_PREFIX: &str = "kube-api-access-";
 /// The lifetime of the token. As in Kubernetes, it is an hour and 7 seconds, so that a token with the default lifetime
 /// can be recognised.
 const TTL_SECS: i64 = 3607;
-/// The longest name of an API access volume that is reused. Each container gets a copy of the name before validation
-/// runs.
+/// The longest name of an existing API access volume that is reused. Each container gets a copy of the name before
+/// validation runs, so a very long name could make the Pod huge.
 const NAME_BYTES_MAX: usize = 253;
 /// The lists of the containers that mount the volume.
 const APPLIES_TO: [&str; 2] = ["initContainers", "containers"];
@@ -65,7 +65,8 @@ fn mount_api_access(spec: &mut Value, suffix: &str) {
     }
 }
 
-/// Restores the image pull secrets and the API access volume if an update omits them, as the Pod's own manifest does.
+/// Restores the image pull secrets and the API access volume if an update omits them, as happens when the Pod's
+/// original manifest is sent again.
 pub(super) fn keep(new: &mut Value, old: &Value) {
     if field::get(new, &["imagePullSecrets"]).is_none() {
         field::keep(new, old, &["imagePullSecrets"]);

@@ -133,7 +133,8 @@ fn merge_label_keys(term: &mut Value, labels: &Value) {
         return;
     }
 
-    // A Pod may be completed twice, and may be a copy of another.
+    // Skip expressions that the selector already has, because a Pod may be completed twice, or be a copy of a completed
+    // Pod.
     let known: HashSet<&Value> = field::items(term, &EXPRESSIONS).iter().collect();
     let mut added = Vec::new();
     for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
@@ -222,7 +223,8 @@ mod tests {
         registry().kind(group, "v1", name).expect("a built-in kind")
     }
 
-    /// The selector gains the Pod's own values once, and the manifest can be applied again.
+    /// The selector gains the Pod's own values of `matchLabelKeys` only once, and sending the original manifest again
+    /// does not change the Pod.
     #[test]
     fn label_keys_are_merged() {
         let pods = kind("", "Pod");

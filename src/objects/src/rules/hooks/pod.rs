@@ -341,8 +341,8 @@ pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
     }
 }
 
-/// Copies the fields that a resize may change from `sent`. A list with other containers is copied as a whole, so that
-/// validation refuses it.
+/// Copies the fields that a resize may change from `sent`. If a list in `sent` names other containers than the Pod has,
+/// the whole list is copied, so that validation refuses the change.
 pub(super) fn take_resources(pod: &mut Value, sent: &Value) {
     field::keep(pod, sent, &["spec", "resources"]);
     for list in ["containers", "initContainers"] {
@@ -360,8 +360,8 @@ pub(super) fn take_resources(pod: &mut Value, sent: &Value) {
     }
 }
 
-/// Returns the status of a new Pod. A Pod with scheduling gates gets its condition here, since the scheduler does not
-/// see it.
+/// Returns the status of a new Pod. A Pod with scheduling gates gets its `PodScheduled` condition here, since the
+/// scheduler does not see such a Pod.
 #[must_use]
 pub fn initial_status(pod: &Value) -> Value {
     let mut status = json!({"phase": "Pending", "qosClass": quality_of_service(pod)});

@@ -64,7 +64,8 @@ pub(super) fn finish(new: &mut Value, old: Option<&Value>) {
     }
 
     let ip = field::text_or_empty(spec, &["clusterIP"]).to_owned();
-    // Clients that know only `clusterIP` send the old list back.
+    // Derive `clusterIPs` from `clusterIP` if only the latter has changed, because clients that know only `clusterIP`
+    // send the old list back.
     let is_stale = old.is_some_and(|old| !is_same(spec, old, "clusterIP") && is_same(spec, old, "clusterIPs"));
     if is_stale || field::items(spec, &["clusterIPs"]).is_empty() {
         let ips = if ip.is_empty() { None } else { Some(json!([ip])) };
@@ -160,7 +161,7 @@ fn set_families(spec: &mut Value, old: Option<&Value>) {
         families.truncate(1);
     }
 
-    // Validation refuses an IPv6 address, and says why.
+    // Default to IPv4, unless `clusterIP` is an IPv6 address. Validation then refuses that address and says why.
     if families.is_empty() && !field::text_or_empty(spec, &["clusterIP"]).contains(':') {
         families.push("IPv4".into());
     }

@@ -294,7 +294,7 @@ const BINDINGS: [(&str, &str); 12] = [
     ("system:kube-dns", "kube-system/kube-dns"),
     ("system:kube-scheduler", "system:kube-scheduler"),
     ("system:monitoring", "@system:monitoring"),
-    // Nodes have an authorizer of their own.
+    // This binding has no subjects, because nodes have an authorizer of their own.
     ("system:node", ""),
     ("system:node-proxier", "system:kube-proxy"),
     ("system:public-info-viewer", "@system:authenticated @system:unauthenticated"),
@@ -421,7 +421,7 @@ pub(super) fn all() -> Vec<SystemObject> {
 
     let roles = ROLES.iter().map(|(name, own)| {
         let label = match *name {
-            // The roles `edit` and `admin` gather the rules of `view`.
+            // The label for `view` is enough, because the roles `edit` and `admin` aggregate the rules of `view`.
             METRICS_READER => "aggregate-to-view",
             _ => name.strip_prefix("system:").filter(|label| label.starts_with("aggregate-to-")).unwrap_or_default(),
         };

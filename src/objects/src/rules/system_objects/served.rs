@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use super::SystemObject;
 
 pub const API_SERVICES: (&str, &str) = ("apiregistration.k8s.io", "apiservices");
-/// Label of the APIServices that the control plane keeps: `onstart` for built-in groups, `true` for custom ones.
+/// Label of the APIServices that the control plane maintains itself: `onstart` for built-in groups, `true` for custom
+/// ones.
 pub const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 const METRICS: &str = "v1beta1.metrics.k8s.io";
 const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
@@ -126,7 +127,7 @@ mod tests {
     #[test]
     fn every_group_and_version_has_an_api_service() {
         let served = crate::kinds::registry::registry().group_versions().into_iter();
-        // Kubernetes has no APIService for the group of APIServices either.
+        // Skip the group of APIServices itself, which has no APIService in Kubernetes either.
         let served = served.filter(|(group, _)| *group != API_SERVICES.0);
         let served: BTreeSet<String> = served.map(|(group, version)| format!("{version}.{group}")).collect();
         assert_eq!(BUILT_IN.iter().map(|(name, ..)| (*name).to_owned()).collect::<BTreeSet<_>>(), served);

@@ -53,7 +53,8 @@ pub(super) fn check_generated_selector(subject: &Subject<'_>, findings: &mut Fin
     }
 
     if subject.old.is_none() && *field::at(job, &["metadata", "labels"]) == generated {
-        // The Job's labels are a copy of the template's labels, whose errors are already reported.
+        // Drop the errors in the Job's own labels. They are a copy of the template's labels, whose errors are already
+        // reported.
         findings.errors.retain(|error| error.field != "metadata.labels");
     }
 

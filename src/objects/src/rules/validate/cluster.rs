@@ -124,7 +124,7 @@ fn check_budget(subject: &Subject<'_>, findings: &mut Findings) {
 
 fn check_signer_name(subject: &Subject<'_>, findings: &mut Findings) {
     const BYTES_MAX: usize = 571;
-    // The API's handler refuses a name without a slash, and reports it together with the other errors.
+    // Skip a name without a slash. The API's handler refuses it, and reports it together with the other errors.
     let Some((domain, path)) = subject.text().split_once('/') else { return };
     if path.contains('/') {
         let detail = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
@@ -266,8 +266,8 @@ fn check_flow_verbs(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Checks the `handSize` of shuffle sharding. A hand of queues is chosen by 60 bits of a hash, so at most 2^60 hands
-/// may exist.
+/// Checks the `handSize` of a priority level: the number of queues (the *hand*) that shuffle sharding picks for a flow
+/// of requests. A hand is chosen by 60 bits of a hash, so at most 2^60 hands may exist.
 fn check_hand_size(subject: &Subject<'_>, findings: &mut Findings) {
     let [size, queues] = ["handSize", "queues"].map(|field| field::int(subject.value, &[field]).unwrap_or(0));
     let hands = u32::try_from(size).ok().map(|size| u128::from(queues.unsigned_abs()).checked_pow(size));

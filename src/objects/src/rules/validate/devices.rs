@@ -139,7 +139,7 @@ fn check_request_name(subject: &Subject<'_>, findings: &mut Findings) {
     let text = subject.text();
     let spec = field::get(subject.object, &["spec", "spec"]).or_else(|| subject.object.get("spec"));
     let find = |list: &'_ [Value], name: &str| {
-        // Longer lists are refused anyway.
+        // Search only the first 64 items, because a longer list is refused anyway.
         list.iter().take(64).position(|item| field::text_or_empty(item, &["name"]) == name)
     };
 

@@ -44,7 +44,8 @@ pub(super) fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules,
 fn check_prefix(object: &Value, name_rule: fn(&str) -> Vec<String>, errors: &mut Vec<FieldError>) {
     let [name, prefix] = ["name", "generateName"].map(|field| field::text_or_empty(object, &["metadata", field]));
     if !name.is_empty() && !prefix.is_empty() {
-        // Kubernetes replaces a final dash and the character before it.
+        // A prefix may end with a dash. Before checking it, replace that dash and the character before it by `a`, as
+        // Kubernetes does.
         let kept = prefix.strip_suffix('-').and_then(|rest| rest.strip_suffix(|_: char| true));
         let masked = kept.map(|rest| format!("{rest}a"));
         invalid(errors, &Path::new("metadata.generateName"), prefix, name_rule(masked.as_deref().unwrap_or(prefix)));
@@ -139,7 +140,8 @@ pub(crate) fn object_meta(
         if generate_name.is_empty() {
             errors.push(FieldError::required(&at.child("name"), "name or generateName is required"));
         } else {
-            // The suffix is alphanumeric, so only the text before it can be invalid.
+            // Check the prefix with an `x` in place of the random suffix. The suffix is alphanumeric, so only the
+            // prefix can be invalid.
             invalid(errors, &at.child("generateName"), generate_name, name_rule(&format!("{generate_name}x")));
         }
     } else {

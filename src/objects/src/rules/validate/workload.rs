@@ -8,7 +8,7 @@ use serde_json::Value;
 
 const REPLICAS_MAX: i64 = 10_000;
 const NAME_CHARS_MAX: usize = 253;
-/// The highest CPU limit. No machine has this much, and every amount computed from it fits a quantity.
+/// The highest CPU limit. No machine has this much, and every amount computed from it fits in a Kubernetes quantity.
 const CPU_PERCENT_MAX: f64 = 1e9;
 const GPUS_MAX: i64 = 1024;
 /// The size of the largest spec: the limit of a stored object, minus room for metadata and status.

@@ -50,7 +50,8 @@ struct SchemaWriter<'d> {
 
 impl SchemaWriter<'_> {
     fn root(&self, schema: &Structural) -> Value {
-        // In v2, kubectl refuses fields that are not among the properties.
+        // In v2, omit the properties of a schema that preserves unknown fields, because kubectl refuses fields that are
+        // not among the properties.
         let is_open = schema.preserves_unknown_fields && self.dialect == Dialect::V2;
         if is_open || (schema.ty.is_none() && schema.properties.is_empty()) {
             return json!({"type": "object"});

@@ -125,7 +125,7 @@ impl<'d> Definitions<'d> {
             put(&mut out, "format", &*field.format);
         }
 
-        // Upstream has defaults and allowed values only in v3.
+        // Like Kubernetes, publish defaults and allowed values only in v3.
         if self.dialect == Dialect::V3 {
             default_and_enumeration(field, &mut out);
         }

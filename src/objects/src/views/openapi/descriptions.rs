@@ -1,6 +1,6 @@
 //! The OpenAPI descriptions of Quilt's own types, such as Workload, and of the metrics types.
 
-/// Returns the description of one of these definitions, or of its `field`. The list type of any kind gets a generic
+/// Returns the description of a definition in `OWN`, or of its `field`. The list type of any kind gets a generic
 /// description that names its items.
 pub(super) fn own(definition: &str, field: Option<&str>) -> Option<String> {
     let name = definition.rsplit('.').next().unwrap_or_default();

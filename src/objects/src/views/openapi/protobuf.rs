@@ -1,4 +1,5 @@
-//! Encodes the JSON document of OpenAPI v2 as protobuf, gnostic's `openapi.v2`, by tables of field numbers.
+//! Encodes the JSON document of OpenAPI v2 as protobuf, using tables of field numbers. The message types are those of
+//! `openapi.v2` in gnostic, the library with which Kubernetes clients decode the document.
 
 use serde_json::Value;
 
@@ -24,7 +25,7 @@ enum Form {
     /// An object with arbitrary keys: a repeated pair of name and value. The path leads to the message within the
     /// value.
     Map(&'static [u32], &'static Message),
-    /// A parameter of an operation. Its `in` determines the message.
+    /// A parameter of an operation. Its field `in` (body, query or path) determines the message type.
     Parameter,
 }
 

@@ -1,4 +1,5 @@
-//! [`FieldSelector`]: `spec.nodeName=n,status.phase!=Failed`, over the selectable fields of a kind.
+//! [`FieldSelector`] parses a selector such as `spec.nodeName=n,status.phase!=Failed`, and matches it against the
+//! selectable fields of a kind.
 
 use std::borrow::Cow;
 
@@ -46,7 +47,8 @@ pub enum Operator {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct FieldSelector {
     terms: Vec<Term>,
-    /// In custom kinds, the name of a field is its path, and an absent field counts as empty.
+    /// Whether the selector is for a custom kind. There, the name of a field is its path, and an absent field counts as
+    /// empty.
     is_custom: bool,
 }
 

@@ -11,7 +11,8 @@ pub fn unix_seconds(timestamp: &str) -> Option<i64> {
 /// Formats `seconds` as text: `45s`, `5m10s`, `3h`, `2d4h`, `1y30d`.
 #[must_use]
 pub fn duration_text(seconds: i64) -> String {
-    // The clocks of two hosts may differ by a second; a larger difference is an error to show.
+    // Tolerate one negative second, because the clocks of two hosts may differ by that much. Show a larger difference
+    // as an error.
     if seconds < -1 {
         return "<invalid>".to_owned();
     }

@@ -155,7 +155,7 @@ impl Summary {
         }
 
         if !initializing || condition::is_true(pod, "Initialized") {
-            // After initialization, only sidecars count.
+            // After initialization, only the restarts of sidecars count, not those of other init containers.
             self.restarts = sidecar_restarts;
         }
         initializing

@@ -99,8 +99,8 @@ impl Projection {
         Some(Self { parts, include, version })
     }
 
-    /// Returns the JSON of [`super::row`] for an object that is served as it is `stored`, or `None` if the stored bytes
-    /// are corrupt.
+    /// Returns the JSON of [`super::row`] for an object that needs no conversion before it is served, or `None` if the
+    /// `stored` bytes are corrupt.
     #[must_use]
     pub fn row(&self, kind: &Kind, stored: &[u8], now_ms: u64) -> Option<Vec<u8>> {
         let mut metadata: &[u8] = b"{}";

@@ -32,7 +32,8 @@ fn generate(node: Node<'_>, name: &str, depth: u64, rng: &mut Rng) -> Value {
             let mut map = serde_json::Map::new();
             for field in object.fields() {
                 let inner = node.at(field.ty);
-                // Large parts that no column shows would take most of the time.
+                // Generate deeply nested objects less often: large parts that no column shows would take most of the
+                // time.
                 let is_rare = depth > 1 && inner.element().unwrap_or(inner).object().is_some();
                 let is_rare = is_rare && !matches!(&*field.name, "spec" | "containers" | "terminated" | "waiting");
                 if rng.below(4) < if is_rare { 1 } else { 3 } {

@@ -27,12 +27,13 @@ fn structure(node: Node<'_>, rng: &mut Rng, depth: u64) -> Map<String, Value> {
     let mut map = Map::new();
     for field in node.object().expect("a message").fields().iter().filter(|field| field.number != 0) {
         let inner = node.at(field.ty);
-        // Go always writes such a field, so a JSON body without it would decode to a different object than the protobuf
-        // body.
+        // Always generate a field that is neither a pointer nor `omitempty`. Go always writes it, so a JSON body
+        // without it would decode to a different object than the protobuf body.
         let always = !field.pointer && !field.omitempty;
         if always || rng.below(4 + depth * 4) == 0 {
             let mut made = value(inner, rng, depth);
-            // The wire format has no empty lists; they have their own test.
+            // Generate again until a list or map is not empty, because protobuf cannot express empty ones. Empty lists
+            // have their own test.
             while always && (made == json!([]) || made == json!({}) && matches!(inner.shape(), Shape::Map(_))) {
                 made = value(inner, rng, depth);
             }

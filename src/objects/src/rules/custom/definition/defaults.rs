@@ -28,7 +28,7 @@ fn check_defaults(schema: &Structural, at: &Path, budget: &mut Budget, errors: &
         }
     }
 
-    // Defaults below `additionalProperties` are not checked here, but where they are used.
+    // Do not descend into `additionalProperties`. Its defaults are validated as part of each object that gets them.
     if let Some(items) = &schema.items {
         check_defaults(items, &at.child("items"), budget, errors);
     }

@@ -288,7 +288,8 @@ fn check_stored_versions(definition: &Value, errors: &mut Vec<FieldError>) {
     }
 
     let versions = kind::versions(definition);
-    // Two storage versions are enough to check: each error repeats the list, and a second one is already an error.
+    // Check at most two storage versions, because each error repeats the whole list, and a definition with more than
+    // one storage version is refused anyway.
     for version in versions.iter().filter(|version| field::flag(version, &["storage"])).take(2) {
         let name = field::text_or_empty(version, &["name"]);
         if !stored.iter().any(|stored| stored == name) {

@@ -27,7 +27,7 @@ pub(super) fn check_deprecation(version: &Value, at: &Path, errors: &mut Vec<Fie
     if warning.is_empty() {
         refuse("must not be an empty string");
     }
-    // Go considers no space printable except the ASCII space.
+    // Refuse all whitespace except the ASCII space, because Go does not consider it printable.
     if let Some((index, _)) = warning.char_indices().find(|(_, c)| c.is_control() || (c.is_whitespace() && *c != ' ')) {
         let detail =
             format!("must only contain printable UTF-8 characters; non-printable character found at index {index}");
@@ -35,8 +35,8 @@ pub(super) fn check_deprecation(version: &Value, at: &Path, errors: &mut Vec<Fie
     }
 }
 
-/// Checks the root of the schema of a version with a status subresource. The status is validated by its own schema
-/// alone, so the root must not restrict it.
+/// Checks the root of the schema of a version with a status subresource. A status update is validated only against the
+/// schema of `status`, so the root must not have keywords, such as `anyOf`, that could restrict the status too.
 pub(super) fn check_root_with_status(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     /// The allowed keywords, each with the name of its field in Go, which Kubernetes' message shows.
     const ALLOWED: [(&str, &str); 22] = [

@@ -398,7 +398,7 @@ fn errors_name_their_version() {
     }
 }
 
-/// A default that violates a rule would invalidate every object without the field.
+/// A default that violates a CEL rule is refused, because it would make every object that omits the field invalid.
 #[test]
 fn defaults_follow_the_rules() {
     let spec = |size: u64| {
@@ -428,10 +428,11 @@ fn changes_are_checked() {
     assert_eq!(check(&established), ["spec.scope", "spec.group"]);
 }
 
-/// Objects of an established definition may depend on its webhook, so a valid `caBundle` stays valid.
+/// A valid `caBundle` of an established definition cannot be replaced by an invalid one, because its objects may depend
+/// on the conversion webhook.
 #[test]
 fn valid_ca_bundles_stay_valid() {
-    // A text that is no certificate, and one in the outer form of a certificate.
+    // Base64 of a text that is not a certificate, and of one that has the outer form of a certificate.
     let broken = "YnJva2Vu";
     let valid = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0tCk1BY3dBREFBQXdFQQotLS0tLUVORCBDRVJUSUZJQ0FURS0tLS0t";
     let with = |bundle: &str| {

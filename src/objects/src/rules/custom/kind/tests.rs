@@ -1,4 +1,5 @@
-//! Tests that definitions become kinds, and that the code that all kinds share works with their objects.
+//! Tests that CustomResourceDefinitions (*definitions*) become kinds, and that the code that all kinds share works with
+//! custom objects.
 
 use proptest::prelude::*;
 use quilt_values::document::{DecodeError, FieldWarning};
@@ -172,7 +173,8 @@ fn generation_counts_changes_of_content() {
     }
 }
 
-/// A definition that was stored before a check existed still makes a kind.
+/// Building kinds from an incomplete definition does not panic. Such a definition may have been stored before the check
+/// that refuses it existed.
 #[test]
 fn incomplete_definitions_do_not_panic() {
     for definition in [json!(null), json!({}), json!({"spec": {"versions": [{"served": true}, 3]}})] {
@@ -319,8 +321,8 @@ fn json_like_a_schema() -> impl Strategy<Value = Value> {
 }
 
 proptest! {
-    /// No document causes a panic when it is checked or used as a schema, and applying it a second time changes
-    /// nothing.
+    /// No document causes a panic when it is checked or used as a schema, and pruning or defaulting an object by it a
+    /// second time changes nothing.
     #[test]
     fn schemas_are_total_and_idempotent(schema in json_like_a_schema(), object in json_like_a_schema()) {
         let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}});

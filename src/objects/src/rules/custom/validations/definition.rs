@@ -31,7 +31,8 @@ pub fn check_schema(schema: &Structural, at: &Path, errors: &mut Vec<FieldError>
 
     let report = Report::new(errors);
     if report.is_full() {
-        // Rules that were not checked must not count as valid.
+        // There is no room for more errors, so the rules are not checked. Say that there may be more errors, so that
+        // the rules do not count as valid.
         errors.push(and_more());
         return;
     }
@@ -130,7 +131,8 @@ impl SchemaCheck<'_> {
             }
         };
 
-        // Without a limit, assume as many of the smallest values, with a comma each, as fit into the largest request.
+        // If the schema does not limit the number of values, assume as many of the smallest values, with a comma each,
+        // as fit into the largest request.
         let count = scope.count.unwrap_or(REQUEST_BYTES / (declared.bytes_min + 1));
         let cost = estimate(&compiled.condition, &[declared, declared]).saturating_mul(count);
         self.cost("estimated rule cost", &at.child("rule"), cost);

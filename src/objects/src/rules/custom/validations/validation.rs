@@ -152,7 +152,8 @@ fn compile_site(
     if let Some(declared) = &declared {
         for (name, property) in &rules.properties {
             let Some(below) = node.properties.get(name) else { continue };
-            // Rules above cannot refer to a field whose name cannot be escaped, but the field can have rules itself.
+            // The rules of enclosing objects cannot refer to a field whose name cannot be escaped as a CEL identifier.
+            // The field can still have rules itself, so derive its type separately.
             let value = match escape(name) {
                 Some(_) => declared.property(name).cloned(),
                 None => declare(below, below.embedded_resource),
@@ -304,7 +305,8 @@ impl RuleRun<'_> {
                     let correlated = old.map(|old| Correlated::new(value, old, below.declared.as_deref()));
                     let place = if is_map { Place::Key(place, key) } else { Place::Child(place, key) };
 
-                    // Old objects are converted to the requested version, which hides changes of these two fields.
+                    // Do not ratchet `apiVersion` and `kind`. The old object has been converted to the requested
+                    // version, which hides changes of these two fields.
                     let is_type = ratchet.nearest.is_none()
                         && ratchet.current.is_some()
                         && (key == "apiVersion" || key == "kind");
@@ -422,7 +424,7 @@ impl RuleRun<'_> {
                 return self.invalid(site, place, &detail);
             }
             Err(Failure::Error(error)) => {
-                // The error may contain a whole value.
+                // Shorten the error, because it may contain a whole value.
                 let error = shortened(&error, SHOWN_BYTES_MAX);
                 return self.invalid(site, place, &format!("{error} evaluating rule: {shown}"));
             }
@@ -489,7 +491,7 @@ fn error(reason: &str, path: &Path, value: &Value, detail: &str) -> FieldError {
             FieldError { reason: FieldErrorReason::Duplicate, field: path.to_string(), body: "Duplicate value".into() }
         }
         "FieldValueDuplicate" => FieldError::new(FieldErrorReason::Duplicate, path, Some(&shown(value)), ""),
-        // An object or a list would be too long to show.
+        // Leave the value out of the message, because an object or a list would be too long to show.
         _ if is_large => FieldError {
             reason: FieldErrorReason::Invalid,
             field: path.to_string(),

@@ -85,7 +85,7 @@ fn check_metadata(metadata: &Value, at: &Place<'_>, errors: &mut Errors) {
     match decode::value(target, metadata.clone(), FieldValidation::Ignore) {
         Ok(decoded) => {
             let mut metadata = decoded.object;
-            // Unlike a stored object, an embedded one needs no name.
+            // Fill in a placeholder name, because unlike a stored object, an embedded one needs no name.
             field::fill_text(&mut metadata, "name", "fakename");
             let object = json!({ "metadata": metadata });
             let is_namespaced = !field::text_or_empty(&object, &["metadata", "namespace"]).is_empty();

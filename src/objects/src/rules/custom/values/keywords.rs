@@ -33,8 +33,8 @@ pub(super) fn check(
     if budget.steps > 0 {
         errors.extend(found.errors.list);
     } else if !old.is_some_and(|old| has_same_content(new, old)) {
-        // An update of only the metadata is accepted even if the check runs out of steps, because the schema may be
-        // newer than the object.
+        // The check ran out of steps, so refuse the object. An update of only the metadata is exempt, because the
+        // schema may have become more expensive since the object was stored.
         errors.add(general(at, "the object is too large for its schema: checking it would take too much time"));
     }
 }
@@ -450,7 +450,8 @@ fn type_error(schema: &Structural, types: &[JsonType], format: &str, value: &Val
         number.is_integer() && (Decimal::new(&(-max).into())..=Decimal::new(&max.into())).contains(&number)
     };
 
-    // Kubernetes also accepts a list instead of a string with a format. No client could read such an object.
+    // Unlike Kubernetes, do not accept a list in place of a string with a format, because no client could read such an
+    // object.
     let matches = types.contains(&actual)
         || (actual == JsonType::Integer && types.contains(&JsonType::Number))
         || (types.contains(&JsonType::Integer) && value.as_number().is_some_and(is_integer));

@@ -55,7 +55,7 @@ impl Decimal {
         let shift = self.exponent - factor.exponent;
 
         if shift < 0 {
-            // A u64 has 20 digits at most.
+            // With a shift of more than 19 digits, the factor exceeds any `u64`, so only zero is a multiple of it.
             let scale = if shift >= -19 { 10_u128.checked_pow(shift.unsigned_abs()) } else { None };
             return digits == 0 || scale.is_some_and(|scale| digits.is_multiple_of(divisor * scale));
         }
@@ -82,7 +82,8 @@ impl Decimal {
         }
 
         self.magnitude().cmp(&other.magnitude()).then_with(|| {
-            // Equal magnitudes: the exponents differ by less than the 20 digits of a u64.
+            // Scale both numbers to the lower exponent. This cannot overflow: with equal magnitudes, the exponents
+            // differ by less than the 20 digits of a `u64`.
             let lowest = self.exponent.min(other.exponent);
             let scaled =
                 |number: Self| u128::from(number.digits) * 10_u128.pow((number.exponent - lowest).unsigned_abs());

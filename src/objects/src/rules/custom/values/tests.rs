@@ -341,7 +341,7 @@ fn unchanged_parts() {
             json!({"must": 1, "plain": [big("a"), {"name": "b"}]}),
             vec!["spec.plain[0].size"],
         ),
-        // Values with alternatives are also compared as a whole.
+        // Values with `allOf`, `anyOf`, `oneOf` or `not` are also compared as a whole.
         (json!({"must": 1, "all": {"size": 9}}), json!({"must": 2, "all": {"size": 9}}), vec![]),
         (
             json!({"must": 1, "all": {"size": 9}}),
@@ -355,7 +355,7 @@ fn unchanged_parts() {
     }
 }
 
-/// A change through the subresource checks only the status, in the same way.
+/// An update through the status subresource checks only the status, and ignores errors in its unchanged parts.
 #[test]
 fn status() {
     let small = json!({"type": "integer", "maximum": 5});

@@ -75,7 +75,8 @@ pub(super) fn check_names(subject: &Subject<'_>, findings: &mut Findings) {
 pub(super) fn check_host_ports(subject: &Subject<'_>, findings: &mut Findings) {
     let mut taken = BTreeSet::new();
     for container in Container::in_lists(subject.value, ["containers", "initContainers"]) {
-        // Init containers run one after the other.
+        // Check each init container on its own. They run one after the other, so their ports cannot conflict with those
+        // of other containers.
         if container.list == "initContainers" {
             taken.clear();
         }

@@ -45,7 +45,8 @@ pub(crate) fn check(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
 
     if findings.errors.is_empty() {
         findings = crate::rules::validate::check(kind, new, Some(old), rules);
-        // That check forbids changes of the spec as for an ordinary update, but a resize may make them.
+        // Drop the error by which the general check forbids changes of the spec. It is meant for ordinary updates, and
+        // a resize may change the spec.
         findings.errors.retain(|error| error.field != "spec" || error.reason != FieldErrorReason::Forbidden);
         check_amounts(new, old, &mut findings.errors);
     }
@@ -63,7 +64,8 @@ fn check_amounts(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
         errors.push(FieldError::invalid(&at, &quality_of_service(old).into(), detail));
     }
 
-    // A node that can resize containers reports their resources.
+    // A node that can resize containers reports their resources in their status. So refuse the resize if a running
+    // container's status has none.
     let statuses = field::items(old, &["status", "containerStatuses"]);
     let running = statuses.iter().find(|status| field::get(status, &["state", "running"]).is_some());
     if running.is_some_and(|status| field::get(status, &["resources"]).is_none()) {

@@ -26,7 +26,8 @@ pub(super) fn check_states(subject: &Subject<'_>, findings: &mut Findings) {
         let now = field::items(subject.value, &[statuses]).iter();
         let alive: BTreeSet<&str> =
             now.filter(|one| field::get(one, &["state", "terminated"]).is_none()).map(name).collect();
-        // A restart rule of one container may restart all containers.
+        // Skip the list if all its containers are terminated, or if any container has `restartPolicyRules`, because
+        // such a rule may restart all containers.
         if alive.is_empty() || (list != "ephemeralContainers" && has_rules()) {
             continue;
         }

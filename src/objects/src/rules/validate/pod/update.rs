@@ -37,7 +37,8 @@ pub(super) fn check_update(subject: &Subject<'_>, findings: &mut Findings) {
         }
     }
 
-    // Ephemeral containers change only through the `ephemeralcontainers` subresource, which uses this function too.
+    // Allow the changes of ephemeral containers, which were checked above. They come only from the
+    // `ephemeralcontainers` subresource, which uses this function too.
     field::keep(&mut checked, old_spec, &["ephemeralContainers"]);
 
     check_deadline_update(new_spec, old_spec, &at, errors);

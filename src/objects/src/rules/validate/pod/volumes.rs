@@ -194,7 +194,8 @@ pub(super) fn check_mounts(subject: &Subject<'_>, findings: &mut Findings) {
             }
         };
 
-        // `metadata` identifies the claim template of a StatefulSet: no volume has that field.
+        // The source `metadata` in the list below accepts a StatefulSet's claim template as a volume: a template has
+        // that field, and no real volume does.
         let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode";
         refer("volumeDevices", &["name"], &["persistentVolumeClaim", "ephemeral", "metadata"], detail);
         let detail = "referenced volume must be of type emptyDir";

@@ -185,7 +185,8 @@ pub(super) fn warn_of_profiles(subject: &Subject<'_>, findings: &mut Findings) {
     };
 
     warn_unless(has(spec, "seccompProfile"), POD_SECCOMP, SECCOMP);
-    // In a Pod, unlike in a template, a container's field may have been derived from the annotation.
+    // A container's own `appArmorProfile` prevents the warning only in a template, because in a Pod that field may have
+    // been derived from the annotation.
     let is_template = !std::ptr::eq(pod, subject.object);
     for container in Container::all(spec) {
         let name = container.name();

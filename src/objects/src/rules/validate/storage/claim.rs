@@ -152,7 +152,8 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
         field::keep(&mut rest, old_spec, &["volumeAttributesClassName"]);
     }
 
-    // The stored claim may be older than the defaults of data sources.
+    // Complete the data sources in both specs before comparing them, because the stored claim may be older than these
+    // defaults.
     complete_data_sources(&mut before, true);
     complete_data_sources(&mut rest, true);
 
@@ -166,7 +167,8 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
         return;
     }
 
-    // An expansion that failed can be retried with a smaller size.
+    // A smaller size is allowed as long as it exceeds the current capacity, so that an expansion that failed can be
+    // retried with less.
     if size < old_size && size <= amount(old, &["status", "capacity", "storage"]) {
         refuse("spec.resources.requests.storage", "field can not be less than status.capacity");
     }

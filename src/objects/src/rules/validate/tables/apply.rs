@@ -12,8 +12,8 @@ use crate::rules::validate::{ERRORS_MAX, IMMUTABLE};
 
 static ABSENT: Value = Value::Null;
 
-/// Applies `items` to the subject. `presence` decides whether the subject's value is seen; most rules ignore a value
-/// that is not.
+/// Applies `items` to the subject. `presence` decides whether the subject's value is *seen* (counts as set); most rules
+/// ignore a value that is not.
 pub(super) fn check(
     tables: &Tables,
     items: &[Item],

@@ -67,7 +67,7 @@ fn collect_unmatched(items: &[Item], matched: &HashSet<*const Item>, unmatched: 
     }
 }
 
-/// A misspelt field would silently never be checked.
+/// Every line of a table names a field that exists in some kind. A misspelt field would silently never be checked.
 #[test]
 fn every_line_is_about_a_field_of_some_kind() {
     let mut matched = HashSet::new();
@@ -174,7 +174,8 @@ fn count_rules(items: &[Item], rules: Rules) -> usize {
     items.iter().map(count).sum()
 }
 
-/// A rule that is added to a released level would act on only half of the replicas during an upgrade.
+/// The number of rules of each released level stays the same. During an upgrade, a rule added to such a level would
+/// apply only on the upgraded replicas.
 #[test]
 fn released_levels_get_no_new_rules() {
     for (level, released) in [(Rules::LEVEL_2, 1_502), (Rules::LEVEL_3, 1_517)] {

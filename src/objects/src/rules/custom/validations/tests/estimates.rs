@@ -51,7 +51,8 @@ fn estimates() {
         }
     };
 
-    // Schema, rule, its estimate without a limit, a limit, and the estimate with that limit.
+    // Each row has a schema, a rule, the rule's estimated cost without a size limit in the schema, a size limit, and
+    // the estimated cost with that limit.
     let table = [
         ("list number", "self.all(x, true)", 4_718_591, 10, 32),
         ("list string", "self.all(x, true)", 3_145_727, 20, 62),

@@ -90,7 +90,7 @@ fn messages_reasons_and_paths() {
     }
 }
 
-/// Threads can share rules, and a schema without rules has none.
+/// Compiled rules can be shared between threads, and are empty for a schema without rules.
 #[test]
 fn rules_are_shared() {
     fn shared<T: Send + Sync>(_: &T) {}

@@ -72,7 +72,8 @@ fn unchanged_values_are_accepted() {
     assert_eq!(check(&list(&json!("map"), &never), &value, Some(&value)), ["list[0]: Invalid value: must change"]);
 }
 
-/// `apiVersion` and `kind` are always checked: conversion hides whether they have changed.
+/// Rules on `apiVersion` and `kind` apply even if the values seem unchanged, because the old object is converted to the
+/// requested version first, which hides such a change.
 #[test]
 fn api_version_and_kind_are_always_checked() {
     let text = |rule: &str| json!({"type": "string", "x-kubernetes-validations": [{"rule": rule}]});
@@ -81,7 +82,7 @@ fn api_version_and_kind_are_always_checked() {
     assert_eq!(check(&schema, &value, Some(&value)), ["kind: Invalid value: \"Node\": failed rule: self == 'Pod'"]);
 }
 
-/// Any object of the schema below.
+/// Generates any object that matches [`schema`].
 fn objects() -> impl Strategy<Value = Value> {
     let sizes = proptest::collection::btree_map("[a-d]", 0..20_i32, 0..4);
     let items = sizes.prop_map(|sizes| {
