@@ -147,7 +147,8 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
     result
 }
 
-/// Removes the containers and the network of a node that is no longer in its cluster. Images and claims stay.
+/// Removes the containers and the network of a node that is no longer in its cluster. Images and the data of
+/// PersistentVolumeClaims stay.
 async fn remove_former_node(options: &AgentOptions, data: &DataDirectory) -> Result<(), AgentError> {
     if options.runtime != RuntimeKind::Cri {
         return Ok(());
@@ -185,13 +186,13 @@ async fn open_runtime(
     Ok(Arc::new(ProcessRuntime::new(options, api, data.join("pods"), events)))
 }
 
-/// The inputs for supervising pods that stay the same whichever node this host is.
+/// The inputs for supervising pods that stay the same when this host joins again as a new node.
 struct NodeSetup<'a> {
     options: &'a AgentOptions,
     data: &'a DataDirectory,
     node: &'a NodeInfo,
     replicas: &'a Replicas,
-    /// The directory that holds the data of claims.
+    /// The directory that holds the data of PersistentVolumeClaims.
     volumes: PathBuf,
 }
 
@@ -248,8 +249,8 @@ impl NodeSetup<'_> {
     }
 
     async fn stop_pods(&self, session: &Session, tasks: &mut JoinSet<()>) -> Result<(), AgentError> {
-        // No pod is left to stop. A service manager restarts the agent of a removed node again and again, and
-        // `open_pods` must not set up the network each time.
+        // Return early if no pod is left to stop. A service manager restarts the agent of a removed node again and
+        // again, and `open_pods` must not set up the network each time.
         if !self.data.join("pods").exists() {
             return Ok(());
         }

@@ -84,7 +84,7 @@ pub struct AgentOptions {
     /// The address at which clients outside of the nodes' network reach this node.
     pub external_address: Option<IpAddr>,
     pub pods_max: u16,
-    /// The directory that holds the data of claims. By default that is in the data directory.
+    /// The directory that holds the data of PersistentVolumeClaims. By default that is in the data directory.
     pub storage_path: Option<PathBuf>,
     pub on_shutdown: OnShutdown,
     /// Called when the control plane asks for a restart. If it succeeds, the agent ends and leaves its pods running.

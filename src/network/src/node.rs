@@ -114,7 +114,7 @@ impl Node {
         task.log(CONNECT, &connected);
 
         // Start with the stored list of the other nodes' DNS servers: an agent that keeps crashing has no time to find
-        // them again.
+        // those servers again.
         let last = std::fs::read_to_string(task.stored.directory.join(NAME_SERVERS_FILE)).unwrap_or_default();
         let last: Vec<SocketAddrV4> = last.lines().filter_map(|line| line.parse().ok()).collect();
         task.rules.set_name_servers(last.clone(), &cluster.borrow());
@@ -201,7 +201,7 @@ struct NetworkTask {
     routes: Option<String>,
     /// Pods whose policy has not arrived yet.
     waiting: Vec<(String, LocalPod, Reply)>,
-    /// Requests that wait for the next transaction, with the address of the Pod that they add.
+    /// Requests that wait for the next nftables transaction, with the address of the Pod that they add.
     replies: Vec<(Option<Ipv4Addr>, Reply)>,
     /// The last error of each step that fails, so that it is logged once.
     errors: BTreeMap<&'static str, String>,
@@ -328,7 +328,7 @@ impl NetworkTask {
         for (uid, mut pod, reply) in std::mem::take(&mut self.waiting) {
             pod.last_policy = self.stored.pods.get(&uid).and_then(|known| known.last_policy.clone());
             if pod.last_policy.is_some() || self.stored.cluster.borrow().pods.contains_key(&uid) {
-                // After a reboot, another Pod may have had the address.
+                // Remove any other Pod that is stored with this address, which can happen after a reboot.
                 self.retain_pods(|other, known| other == uid || known.address != pod.address);
                 self.rules.set_pod(&uid, Some(&pod), &self.stored.cluster.borrow());
                 self.replies.push((Some(pod.address), reply));
@@ -348,7 +348,7 @@ impl NetworkTask {
         self.routes.take_if(|routes| *routes != routes::fingerprint());
     }
 
-    /// Carries out all pending changes, beginning with those that traffic waits for.
+    /// Carries out all pending changes, beginning with the table and the routes, which traffic depends on.
     async fn apply(&mut self) {
         let table = self.apply_table().await;
         self.log(WRITE_RULES, &table);

@@ -53,7 +53,7 @@ pub struct Stored {
     pub(crate) cluster: watch::Sender<Arc<ClusterNetwork>>,
     pub(crate) pods: LocalPods,
     saved_pods: LocalPods,
-    /// Lines that the file does not have yet.
+    /// Lines that the cluster file does not have yet.
     unsaved: Vec<u8>,
     /// How many more bytes may be appended before the file is compacted.
     room: usize,
@@ -138,8 +138,8 @@ impl Stored {
         }
 
         let path = self.directory.join(CLUSTER_FILE);
-        // `room` is zero until the write has succeeded. After an error the file may end within a line, so the next
-        // attempt rewrites it.
+        // Set `self.room` to zero until the write has succeeded. After an error the file may end within a line, and
+        // without room the next attempt rewrites the whole file.
         let room = std::mem::take(&mut self.room);
         if let Some(room) = room.checked_sub(self.unsaved.len()) {
             File::options().append(true).open(path)?.write_all(&self.unsaved)?;

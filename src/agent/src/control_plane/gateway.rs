@@ -95,7 +95,7 @@ impl Gateway {
     }
 }
 
-/// Connects a client to a replica, until both have closed the connection or the replica is given up.
+/// Connects a client to a replica, until both have closed the connection or the replica is found to have failed.
 async fn serve(mut client: TcpStream, replicas: Replicas, name: String) {
     let _slower = client.set_nodelay(true);
     let Ok(Ok(hello)) = timeout(HELLO_TIMEOUT, read_hello(&mut client, &name)).await else { return };
@@ -122,7 +122,7 @@ async fn serve(mut client: TcpStream, replicas: Replicas, name: String) {
         replica.received.fetch_add(bytes as u64, Ordering::Relaxed);
     };
     tokio::select! {
-        // A watch may be silent for as long as it likes.
+        // Set no idle timeout, because a Kubernetes watch may be silent for any length of time.
         () = relay(client, upstream, Duration::MAX, count) => {}
         () = replicas.supervise(&replica) => debug!(replica = %replica.url, "closing a connection to the replica"),
     }
@@ -139,7 +139,7 @@ async fn read_hello(client: &mut TcpStream, name: &str) -> io::Result<Vec<u8>> {
         let refusal = format!("HTTP/1.0 400 Bad Request\r\n{NAME_HEADER}: {name}\r\n\r\nThis port expects https://.\n");
         client.write_all(refusal.as_bytes()).await?;
         client.shutdown().await?;
-        // Closing with unread data would reset the connection.
+        // Read the rest of the request, because closing with unread data would reset the connection.
         tokio::io::copy(client, &mut tokio::io::sink()).await?;
         return Err(io::ErrorKind::InvalidData.into());
     }

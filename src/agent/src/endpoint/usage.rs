@@ -33,7 +33,7 @@ struct MeasuredContainer {
 #[derive(Debug, Default)]
 pub(crate) struct UsageMeter {
     last: Option<Reading>,
-    /// Whether there were two readings, which CPU usage needs.
+    /// Whether two readings have been taken yet. CPU usage is computed from the difference of two.
     has_measured: bool,
     /// The last result, until the control plane has received it.
     unsent: Option<NodeUsage>,

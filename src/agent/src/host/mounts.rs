@@ -24,7 +24,7 @@ pub(crate) fn unmount_at(path: &Path) -> io::Result<()> {
 }
 
 /// Unmounts the mount points that `is_selected` accepts. `is_selected` gets a mount point, and `directory` with its
-/// links resolved.
+/// symbolic links resolved.
 fn unmount_selected(directory: &Path, is_selected: impl Fn(&Path, &Path) -> bool) -> io::Result<()> {
     let directory = match directory.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

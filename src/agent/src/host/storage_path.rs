@@ -13,13 +13,13 @@ const RECORD: &str = "storage.json";
 /// must never hold the user's files.
 const SUBDIRECTORY: &str = "quilt-volumes";
 
-/// Returns the root at the last start of the agent, unless that was in the data directory.
+/// Returns the root that was recorded at the last start of the agent. `None` if that root was in the data directory.
 pub(crate) fn read_root(data: &DataDirectory) -> Result<Option<PathBuf>, AgentError> {
     Ok(data.read::<Option<PathBuf>>(RECORD)?.flatten())
 }
 
-/// Returns the root for the `given` flag. Fails if the former root is a different directory that still has data, or is
-/// missing.
+/// Returns the root for `given`, the value of the storage path option. Fails if the former root is a different
+/// directory that still has data, or is missing.
 pub(crate) fn check_root(data: &DataDirectory, given: Option<&Path>) -> Result<PathBuf, AgentError> {
     let refuse = |reason| AgentError::Option { option: "--default-local-storage-path", reason };
     let default = data.join("volumes");

@@ -58,7 +58,8 @@ fn start() -> io::Result<OwnedFd> {
         loop {
             match reader.next() {
                 Ok(event) if event.events().contains(ReadFlags::QUEUE_OVERFLOW) => waiting().clear(),
-                // The removal of a file is an event too, so that nothing stays in the map.
+                // Wake the callers that wait for this file. The removal of a file is an event too, so no entry stays in
+                // `WAITING` for a deleted file.
                 Ok(event) => drop(waiting().remove(&event.wd())),
                 Err(Errno::INTR) => {}
                 Err(error) => return warn!(%error, "cannot read the events of inotify"),

@@ -52,7 +52,8 @@ impl ContainerLog {
         Self { directory, written: watch::Sender::default() }
     }
 
-    /// Announces a run, and deletes the logs that can no longer be requested: only the previous run's is kept.
+    /// Notifies followers that a run begins, and deletes the logs that can no longer be requested: of the earlier runs,
+    /// only the previous one keeps its log.
     pub(crate) fn begin(&self, run: u32, bytes: u64) {
         for entry in std::fs::read_dir(&self.directory).into_iter().flatten().flatten() {
             let name = entry.file_name();

@@ -47,7 +47,7 @@ async fn copy(
 
     let mut block = vec![0_u8; BLOCK_BYTES];
     loop {
-        // The state is taken before reading: if the file was complete then, its end is the end of the log.
+        // Read the state before the file: if the log was complete by then, the end of the file is the end of the log.
         let before = *written.borrow_and_update();
         let count = file.read(&mut block)?;
         if count > 0 {
@@ -61,7 +61,7 @@ async fn copy(
             continue;
         }
 
-        // The current file is read to its end.
+        // The open file has been read to its end, so continue with the next file, if there is one.
         if let Some(next) = files.next() {
             file = next;
             continue;
@@ -77,7 +77,7 @@ async fn copy(
             let already_read = newer.iter().position(|other| inode(other) == inode(&file)).map_or(0, |index| index + 1);
             newer.drain(..already_read);
 
-            // Only two files exist, so after more rotations a part is lost.
+            // A run has only two files, so after more than two rotations the client has missed a part. Tell it so.
             let has_gap = now.run == run && now.rotations > opened.rotations + 2;
             if has_gap && sender.send(Ok(Bytes::from_static(GAP))).await.is_err() {
                 return Ok(());

@@ -86,8 +86,8 @@ impl LogWriter {
         }
     }
 
-    /// Renames the file and opens a new one. Both happen under the lock of `written`, which readers hold while they
-    /// open the files. So a reader knows which files it has.
+    /// Renames the file and opens a new one. Both happen under the lock of `log.written`, which readers hold while they
+    /// open the files. So the rotation count that a reader sees matches the files that it has opened.
     fn rotate(&mut self) -> io::Result<()> {
         let mut rotated = Ok(());
         self.log.written.send_modify(|written| {

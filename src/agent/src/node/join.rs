@@ -227,7 +227,8 @@ async fn register(
         match control.send(&request).await {
             Ok(response) if response.is_success() => return read_identity(options, response),
             Ok(response) => {
-                // The next attempt needs a new key: with this one it would get the same response.
+                // Delete the stored request, so that the next attempt has a new idempotency key. With this key it would
+                // get the same refusal.
                 data.delete_registration()?;
                 return Err(explain_refusal(options, &registration, &response));
             }

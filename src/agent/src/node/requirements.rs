@@ -159,7 +159,8 @@ pub(crate) async fn prepare(options: &AgentOptions, data: &DataDirectory) -> Res
     let wanted = (options.runtime == RuntimeKind::Cri).then_some(CriRecord { socket });
     let before = CriRecord::read(&data_dir)?;
 
-    // The old containers would keep running without an agent, beside new containers of the same Pods.
+    // Refuse a change of the runtime: the old containers would keep running without an agent, beside new containers of
+    // the same Pods.
     if let Some(before) = before.as_ref().filter(|before| Some(*before) != wanted.as_ref()) {
         return Err(AgentError::OtherRuntime { path: options.data_dir.clone(), flags: before.flags() });
     }

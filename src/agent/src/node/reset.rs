@@ -59,7 +59,7 @@ impl Reset {
         names_in(&self.path.join("pods")).map_or(0, |names| names.len())
     }
 
-    /// The number of claims whose data is here.
+    /// The number of PersistentVolumeClaims whose data is in the data directory.
     #[must_use]
     pub fn claims(&self) -> usize {
         names_in(&self.path.join("volumes"))
@@ -112,7 +112,7 @@ impl Reset {
         if !others.is_empty() {
             done(&format!("kept {}, which has other files: {}", path.display(), others.join(", ")));
         } else if std::fs::remove_dir(path).is_ok() {
-            // This fails for a mount point, which stays.
+            // Removing the directory fails if it is a mount point. It then stays, and is not mentioned.
             done(&format!("deleted {}", path.display()));
         }
         Ok(())
@@ -167,7 +167,7 @@ fn delete_own_files(data_dir: &Path) -> Result<Vec<String>, AgentError> {
     let mut names = names_in(data_dir).map_err(AgentError::file(data_dir))?;
     names.retain(|name| !last.contains(name));
 
-    // An interrupted write leaves `NAME.new`.
+    // A file `NAME.new` is the agent's too: an interrupted write of `NAME` leaves it behind.
     let is_own = |name: &String| OWN_NAMES.split(' ').any(|own| own == name.trim_end_matches(".new"));
     let (own, others): (Vec<_>, Vec<_>) = names.into_iter().partition(is_own);
 

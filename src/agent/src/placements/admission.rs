@@ -15,7 +15,7 @@ use crate::pod::{Pod, Port, Refusal};
 
 /// Checks a new Pod against the node and the `others`, which are the Pods that run here and are not being deleted.
 ///
-/// `is_device` recognizes the resources of device plugins. A plugin may be away for a moment, so a Pod that a scheduler
+/// `is_device` recognizes the resources of device plugins. A plugin may be down for a moment, so a Pod that a scheduler
 /// has placed is not refused for these resources, and waits for them.
 pub(crate) fn admit(pod: &Pod, others: &[&Pod], node: &Value, is_device: impl Fn(&str) -> bool) -> Result<(), Refusal> {
     let spec = &pod.object["spec"];
@@ -158,7 +158,8 @@ mod tests {
         first["ports"] = port("10.0.0.1", "TCP")["ports"].take();
         let first = pod(&first, true);
 
-        // The reason for a Pod that names the node, and for one that a scheduler has placed.
+        // Each case has two expected refusal reasons: for a Pod that names the node, and for one that a scheduler has
+        // placed. An empty reason means that the Pod is admitted.
         for (container, expected) in [
             (asking("cpu", "500m"), ["", ""]),
             (asking("cpu", "501m"), ["OutOfcpu"; 2]),

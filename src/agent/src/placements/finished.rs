@@ -11,7 +11,7 @@ use quilt_api_types::request_body;
 use quilt_durable as durable;
 use tracing::warn;
 
-/// How many reports are kept at least. The oldest are deleted when there are a tenth more.
+/// How many reports are kept at least. Once their number exceeds this by a tenth, the oldest are deleted.
 const KEPT: usize = 1000;
 
 /// A directory with a file for each pod, named by its uid.

@@ -54,8 +54,8 @@ pub(crate) async fn run(
         // The control plane deletes a terminating pod when it is reported as ended. So wait until all containers have
         // stopped.
         let too_early = terminating && !is_last && report.has_ended();
-        // After a restart, the agent does not know the conditions of readiness gates until the control plane sends
-        // them.
+        // Do not report a Pod with readiness gates while their conditions are unknown, as they are after a restart of
+        // the agent until the control plane sends them.
         let gates_unknown = references.is_none() && !pod.spec.readiness_gates.is_empty();
         if is_last || (!too_early && !gates_unknown && sent.as_ref() != Some(&report)) {
             match session.report(&placement_id, &to_request(&report)).await {
@@ -95,8 +95,8 @@ pub(crate) async fn run(
                 repeat_after = (repeat_after * 2).min(REPEAT_AFTER_MAX);
             }
             result = observed.changed() => if result.is_err() { return; },
-            // The conditions of readiness gates may have changed. A dropped sender must not end this task, which
-            // still has to send the last report.
+            // Build the report again when the assignment changes, because the conditions of readiness gates may have
+            // changed. A dropped sender must not end this task, which still has to send the last report.
             () = changed(&mut assignment) => {}
         }
     }
@@ -112,7 +112,7 @@ pub(crate) fn build_final(assignment: &Assignment, seen: &Observation, node: IpA
     Some(to_request(&report))
 }
 
-/// Reports the state of a pod without trying again.
+/// Reports the state of a pod once, and does not retry after a failure.
 pub(crate) async fn send_once(session: &Session, assignment: Assignment, seen: Observation, node: IpAddr) {
     let report = build(&assignment, &seen, node, &Reported::from_pod(&assignment.pod));
     if let Err(error) = session.report(&assignment.placement_id, &to_request(&report)).await {

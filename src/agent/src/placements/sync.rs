@@ -85,7 +85,7 @@ pub(crate) struct Sync {
     pods: BTreeMap<String, ManagedPod>,
     /// The placements. `None` until the control plane has sent them.
     desired: Option<Vec<Assignment>>,
-    /// The Node, if Pods have to fit on it.
+    /// The Node object, if the runtime enforces resources and Pods therefore have to fit on the node.
     limits: Option<Arc<Value>>,
     /// Placements without a pod on this host whose end was reported already, and the tasks that report it.
     reported_ended: BTreeMap<String, JoinHandle<()>>,
@@ -97,7 +97,8 @@ pub(crate) struct Sync {
 
 impl Sync {
     pub(crate) fn new(session: Session, supervisor: Arc<Pods>, finished: Finished) -> Self {
-        // The scheduler limits the pods of a node, and each sends at most one message.
+        // The channel can be unbounded: the scheduler limits the pods of a node, and each pod sends at most one
+        // message.
         let (stopped_sender, stopped) = mpsc::unbounded_channel();
         Self {
             session,
@@ -145,7 +146,8 @@ impl Sync {
                         self.reconcile();
                     }
                     None => {
-                        // The poll also ends if it panics, which must not stop the Pods.
+                        // The poll task also ends if it panics. Panic too in that case, because returning `NodeRemoved`
+                        // would stop the Pods.
                         assert!(self.session.is_removed(), "the poll of the placements has failed");
                         break Err(AgentError::NodeRemoved { name: self.session.node_name().to_owned() });
                     }
@@ -401,8 +403,8 @@ impl Sync {
             let seen = handle.observed.borrow().clone();
 
             if self.session.is_removed() {
-                // The deletion of the cluster may be undone later. A pod whose policy allows no restart must not run
-                // again then.
+                // Record a pod that has run and whose policy allows no restart as finished. The deletion of the cluster
+                // may be undone later, and the pod must not run again then.
                 let has_run = seen.records().any(|record| record.container_id.is_some());
                 if has_run && !assignment.pod.may_restart() && self.finished.find(&uid).is_none() {
                     self.finished

@@ -23,7 +23,8 @@ pub(crate) struct Assignment {
     pub(crate) tokens: Option<Tokens>,
     /// Whether the agent has to stop the Pod, and report when it has ended.
     pub(crate) terminating: bool,
-    /// Why `pod` still has the requests and limits that it had before a resize.
+    /// The reason why the node has not applied a requested resize. While it is set, `pod` has its earlier requests and
+    /// limits.
     pub(crate) pending_resize: Option<Refusal>,
 }
 
@@ -105,7 +106,8 @@ mod tests {
 
     use super::*;
 
-    /// The handler and the claims are the same after the Pod was restored from disk.
+    /// The RuntimeClass handler and the claim names of ephemeral volumes are the same after the Pod was restored from
+    /// disk.
     #[test]
     fn a_pod_gets_its_handler_and_its_ephemeral_claims() {
         let spec = json!({

@@ -104,8 +104,7 @@ pub(crate) struct PodSpec {
     /// The requests and limits of all containers together.
     pub(crate) resources: Resources,
     pub(crate) security_context: security::PodSecurityContext,
-    /// The handler of the Pod's RuntimeClass once the control plane has sent the class, and the name of the class
-    /// before.
+    /// The handler of the Pod's RuntimeClass. Until the control plane has sent that class, this is the class's name.
     pub(crate) runtime_class_name: String,
     pub(crate) host_network: bool,
     #[serde(rename = "hostPID")]

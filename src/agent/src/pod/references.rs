@@ -1,5 +1,6 @@
-//! [`References`]: the data that a Pod takes from other objects: variables, files, the places of claims, and registry
-//! logins. They are stored on disk with the Pod, and the files of release 0.3.0 must stay readable.
+//! [`References`]: the data that a Pod takes from other objects: variables, files, the storage locations of
+//! PersistentVolumeClaims (*claims*), and registry logins. They are stored on disk with the Pod, and the files of
+//! release 0.3.0 must stay readable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,7 +23,7 @@ pub(crate) struct References {
     env: BTreeMap<String, BTreeMap<String, Content>>,
     /// The files from ConfigMaps and Secrets, by volume and path.
     files: BTreeMap<String, BTreeMap<String, Content>>,
-    /// The place of each bound claim, by volume.
+    /// The storage location of each bound claim, by volume.
     pub(crate) claims: BTreeMap<String, Claimed>,
     /// The `mountOptions` of each claim's PersistentVolume, by volume.
     mount_options: BTreeMap<String, Vec<String>>,
@@ -169,7 +170,8 @@ impl References {
     }
 }
 
-/// The value of a key, shared by all references to it. In JSON it is a string if it is UTF-8, and else a list of bytes.
+/// The value of a key in a ConfigMap or Secret, shared by all references to it. In JSON it is a string if it is UTF-8,
+/// and else a list of bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Content(pub(crate) Bytes);
 

@@ -66,8 +66,8 @@ pub(crate) type Environment = BTreeMap<String, String>;
 /// Directories and files of the host, by the name of their volume.
 pub(crate) type VolumePaths = BTreeMap<String, PathBuf>;
 
-/// The supervisor never asks which runtime it has. It leaves a step or a decision to the runtime, or asks it for an
-/// optional capability and skips the steps that need a missing one.
+/// A container runtime. The supervisor never asks which runtime it has. It leaves a step or a decision to the runtime,
+/// or asks it for an optional capability and skips the steps that need a missing one.
 pub(crate) trait Runtime: Debug + Send + Sync {
     fn profile(&self) -> &'static Profile;
 
@@ -351,7 +351,8 @@ pub(crate) struct Attempt<'a> {
     pub(crate) log: Arc<ContainerLog>,
 }
 
-/// The parts of a container's specification that have references, with those resolved.
+/// The parts of a container's specification that can refer to variables or other objects, with those references
+/// resolved.
 #[derive(Debug, Default)]
 pub(crate) struct ContainerConfig {
     pub(crate) command: Vec<String>,
@@ -409,7 +410,7 @@ pub(crate) enum StartReason {
     Configuration,
     /// The container was created, but its program cannot be started.
     Run,
-    /// Any other reason, such as `ErrImagePull`. It is only shown.
+    /// Any other reason, such as `ErrImagePull`. It is only shown in the status, and gets no special handling.
     Other(&'static str),
 }
 

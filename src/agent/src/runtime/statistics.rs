@@ -79,7 +79,8 @@ fn parse_interfaces(table: &str) -> BTreeMap<String, [u64; 8]> {
         Some((name.to_owned(), [numbers.get(..4)?, numbers.get(8..12)?].concat().try_into().ok()?))
     };
 
-    // A pod may add any number of interfaces to its own network, with any names. So both are limited.
+    // A pod may add any number of interfaces to its own network, with any names. So keep only plain names, and at most
+    // 32 interfaces.
     let is_plain =
         |(name, _): &(String, _)| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     table.lines().filter_map(parse).filter(is_plain).take(32).collect()

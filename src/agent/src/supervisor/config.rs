@@ -20,8 +20,8 @@ use crate::supervisor::{environment, stored, volumes};
 
 /// The inputs from which all containers of a pod are started.
 #[derive(Debug, Default)]
-/// The contents of the ConfigMaps, Secrets and claims that the Pod refers to.
 pub(super) struct Sources {
+    /// The contents of the ConfigMaps, Secrets and claims that the Pod refers to.
     pub(super) references: Arc<References>,
     volumes: VolumePaths,
 }
@@ -54,7 +54,7 @@ fn report_failed_mount(state: &PodState, message: String) -> StartError {
     StartError { reason: state.profile().texts.failed_mount, message }
 }
 
-/// Creates the directories of claims that have never had one.
+/// Creates the directories of the Pod's PersistentVolumeClaims (*claims*) that have never had one.
 pub(super) async fn create_directories(state: &PodState) -> Result<(), StartError> {
     let Some(layout) = state.volume_layout() else { return Ok(()) };
     let references = state.references().unwrap_or_default();
@@ -110,7 +110,8 @@ pub(super) fn prepare_sources(state: &PodState) -> Result<Sources, SourceError> 
 
     let known = match (assignment.complete_references(), assignment.tokens) {
         (Some(references), Some(tokens)) => Some((references, tokens)),
-        // The stored references lack the variables of an ephemeral container that was added since.
+        // Do not fall back to the stored references: they lack the variables of an ephemeral container that was added
+        // since they were stored.
         (None, _) if assignment.references.is_some() && !pod.spec.ephemeral_containers.is_empty() => None,
         (references, _) => {
             read_stored(state).map(|(stored, tokens)| (references.unwrap_or_else(|| Arc::new(stored)), tokens))
@@ -142,7 +143,7 @@ pub(super) fn prepare_sources(state: &PodState) -> Result<Sources, SourceError> 
 /// clears them whenever it remounts a volume. It remounts read-only volumes, and since its release 1.2 all volumes.
 pub(super) fn report_lost_options(state: &Arc<PodState>, container: &Container, sources: &Sources, pid: i32) {
     const RESTRICTIONS: [&str; 3] = ["noexec", "nosuid", "nodev"];
-    // A container may be able to add mounts of its own, so the size of its mount table is limited.
+    // Read at most this much of the container's mount table, because a container may be able to add mounts of its own.
     const TABLE_BYTES_MAX: u64 = 1 << 20;
 
     let mut restricted = Vec::new();
@@ -222,7 +223,8 @@ pub(super) fn resolve(
     let pod = state.pod();
     let node = state.node_fields(&pod, layout);
 
-    // Dynamic resource allocation is not supported, but a pod that an earlier release has started may go on.
+    // Refuse a pod with resource claims, because dynamic resource allocation is not supported. A pod that an earlier
+    // release has already started may go on.
     if !pod.spec.resource_claims.is_empty() && state.seen().borrow().records().all(|it| it.container_id.is_none()) {
         let message = "this node cannot allocate the devices of spec.resourceClaims: ask a device plugin for them";
         return Err(StartError::configuration(message.to_owned()));

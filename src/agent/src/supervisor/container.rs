@@ -395,8 +395,8 @@ impl ContainerSupervisor {
         self.record_termination(*exit, message, finished_at, is_replaced);
     }
 
-    /// Records that the container has terminated. One that `is_replaced` is recorded as waiting in the same step,
-    /// because the state `Terminated` could end its pod.
+    /// Records that the container has terminated. A container that `is_replaced` is recorded as waiting in the same
+    /// update, because the state `Terminated` could end its pod.
     fn record_termination(&self, exit: Exit, message: Option<String>, finished_at: &str, is_replaced: bool) {
         let exit_code = exit.code();
         let (signal, reason) = match exit {

@@ -256,8 +256,8 @@ impl PodSupervisor {
 
         let own_stop = || (*self.stop.borrow()).unwrap_or_else(|| Stop::now(pod.grace(), StopCause::Removed));
         // Sidecars and ephemeral containers have their own stop request: they stop with the pod, and also when its main
-        // containers have ended. If those ended during the previous run of the agent, they are adopted only to be
-        // stopped.
+        // containers have ended. If the main containers ended during the previous run of the agent, the sidecars and
+        // ephemeral containers are adopted only to be stopped.
         let stop_others = watch::Sender::new(if is_done { Some(own_stop()) } else { *self.stop.borrow() });
         let others = Self { state: Arc::clone(&self.state), stop: stop_others.subscribe() };
 
@@ -465,14 +465,16 @@ async fn refresh_volumes(state: &Arc<PodState>) {
         }
 
         let known = complete.clone().filter(|references| references.error.is_none()).zip(now.tokens);
-        // The status of a Pod changes far more often than the inputs of its files.
+        // Rewrite the files only if their inputs have changed, which happens far less often than a change of the Pod's
+        // status.
         let inputs = Some((known.clone(), now.pod.metadata.clone(), now.pending_resize.is_some()));
         if inputs != last_inputs
             && let Some((references, tokens)) = known
         {
             let refresh = move |state: &PodState| {
                 if has_changed {
-                    // An error is reported at the next start of a container. Running ones keep the old files.
+                    // Ignore an error here: it is reported at the next start of a container, and running containers
+                    // keep the old files.
                     let node = state.node_fields(&now.pod, layout);
                     let created = state.volumes.create(&now.pod, &references, &tokens, node);
                     state.show_volumes(&references, &created.unwrap_or_default());

@@ -76,7 +76,8 @@ pub(crate) struct PodHandle {
     pub(crate) assignment: watch::Sender<Assignment>,
     pub(crate) stop: watch::Sender<Option<Stop>>,
     pub(crate) observed: watch::Receiver<Observation>,
-    /// Clients find the pod as long as it has a handle, also after its task has ended.
+    /// Keeps the pod's state alive, so that clients find the pod as long as this handle exists, also after its task has
+    /// ended.
     state: Arc<PodState>,
     pub(crate) task: JoinHandle<()>,
 }
@@ -91,7 +92,8 @@ impl PodHandle {
     /// Stops the pod. Another call can shorten the grace period.
     pub(crate) fn stop(&self, grace: Duration, cause: StopCause) {
         if cause == StopCause::Removed && self.state.pods.runtime.sandbox_store().is_some() {
-            // A sandbox outlives the agent, so the agent's next run has to go on stopping it.
+            // Record the removal on disk. A sandbox outlives the agent, so the agent's next run has to go on stopping
+            // it.
             self.state.change(|seen| seen.is_removed = true);
         }
 
@@ -113,7 +115,7 @@ pub(crate) struct Pods {
     /// Contains a directory for each pod, named by its uid.
     pub(crate) directory: PathBuf,
     pub(crate) volumes: volumes::Directories,
-    /// The measured sizes of the directories of claims.
+    /// The measured sizes of the directories of PersistentVolumeClaims.
     pub(crate) sizes: volumes::usage::Sizes,
     pub(crate) csi: Arc<Csi>,
     /// The address of the node.
@@ -180,8 +182,8 @@ impl Pods {
                 Err(error) => {
                     warn!(pod = %directory.display(), %error, "cannot resume a pod");
                     if self.runtime.sandbox_store().is_some() {
-                        // Without the record, the clean-up removes the pod's containers. If the pod is still bound to
-                        // this node, it starts again with its volumes.
+                        // Delete the record, so that the periodic clean-up removes the pod's containers. If the pod is
+                        // still bound to this node, it starts again with its volumes.
                         let _tried_again_at_the_next_start = durable::remove_optional(&directory.join(record::FILE));
                     }
                 }

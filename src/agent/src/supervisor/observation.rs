@@ -145,7 +145,7 @@ impl Eviction {
 /// The stage of a pod's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) enum Progress {
-    /// The containers run, or will be started. The name on disk is from an earlier release.
+    /// The containers run, or will be started. On disk it keeps the name `Going`, which an earlier release used.
     #[default]
     #[serde(rename = "Going")]
     Active,
@@ -188,7 +188,7 @@ pub(crate) struct Observation {
     /// Whether the pod was deleted or moved to another node. If so, a restarted agent goes on stopping it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_removed: bool,
-    /// Whether a restart rule stops all containers, to start them again.
+    /// Whether a restart rule is stopping all containers, to start them again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_restarting: bool,
     /// Whether the runtime can make the mounts below a volume read-only.

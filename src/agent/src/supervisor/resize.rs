@@ -82,7 +82,7 @@ async fn apply(state: &PodState, control: &dyn ResourceControl, pod: &Pod) -> Re
         let is_outdated = state.container(running.slot).sizing.is_some_and(|known| known != sizing);
         if is_outdated && (pod.spec.is_step(&container.name) || !needs_restart(state, running.slot, container)) {
             running.run.resize(pod).await?;
-            // The container may have been restarted meanwhile.
+            // Record the new values only for the run that was resized: the container may have been restarted meanwhile.
             let id = Some(running.run.id().container_id);
             state.update(running.slot, |record| {
                 if record.container_id == id {

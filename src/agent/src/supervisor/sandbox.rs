@@ -67,7 +67,8 @@ pub(super) async fn lost(state: &PodState) {
     let mut known = state.sandbox_state.subscribe();
     let _never_closed = known.wait_for(|known| *known != SandboxState::Unknown).await.is_ok();
 
-    // If a restarted agent has found the containers running, it starts none, so nothing else prepares the sandbox.
+    // Prepare an adopted sandbox here. A restarted agent that has found the containers running starts no container, so
+    // nothing else would prepare it.
     let mut retry = Retry::from(state.profile().retry);
     while *known.borrow() == SandboxState::Adopted && Box::pin(prepare(state)).await.is_err() {
         tokio::time::sleep(retry.next_delay()).await;

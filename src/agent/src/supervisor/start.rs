@@ -183,8 +183,8 @@ impl ContainerSupervisor {
         };
 
         let devices = devices::allocate(state, self.slot, container).await?;
-        // A volume may have vanished during a long pull, and the container runtime would create an empty directory for
-        // it.
+        // Check the volumes again after a long pull. A volume may have vanished meanwhile, and the container runtime
+        // would create an empty directory for it.
         if checked.elapsed() > SOURCES_AGE_MAX {
             config::mount_remote(state, container).await?;
             sources = state.change_files(config::prepare_sources).await.map_err(StartError::from)??;

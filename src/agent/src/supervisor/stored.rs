@@ -13,7 +13,8 @@ use crate::pod::references::References;
 const FILE: &str = "materials.json";
 
 pub(super) fn write(pod_directory: &Path, references: &References, tokens: &Tokens) -> io::Result<()> {
-    // The JSON is streamed to the file. It repeats each content that is shared in memory, so it can be much larger.
+    // The JSON is streamed to the file, because it can be much larger than the data in memory: a value that several
+    // references share is written once for each of them.
     durable::replace_with(&pod_directory.join(FILE), 0o600, Survives::ProcessCrash, |file| {
         let mut writer = BufWriter::new(file);
         serde_json::to_writer(&mut writer, &(references, tokens))?;

@@ -138,7 +138,8 @@ async fn a_pod_does_not_wait_for_the_rest_of_a_batch() {
     place_with_maps(&plane, "other", 1..2);
     plane.report("other", "running", |report| report["state"] == "running").await;
 
-    // If the request for the batch had reached its time limit, the agent would have requested `m2` a second time.
+    // Check that `other` did not start only because the request for the batch timed out: the agent would then have
+    // requested `m2` a second time.
     plane.change(|state| state.withheld = None);
     plane.report("waiting", "running", |report| report["state"] == "running").await;
     assert_eq!(plane.state(|state| state.object_queries.iter().filter(|it| it.ends_with("/m2")).count()), 1);

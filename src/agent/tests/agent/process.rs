@@ -203,7 +203,7 @@ async fn containers_survive_a_restart_of_the_agent() {
 
     plane.change(|state| {
         state.reports.clear();
-        // The heartbeats have the port of the old agent.
+        // Clear the heartbeats too, because they have the kubelet port of the old agent.
         state.heartbeats.clear();
     });
 

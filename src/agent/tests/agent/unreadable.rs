@@ -27,7 +27,7 @@ async fn the_agent_does_not_start_without_the_record_of_a_pod() {
     let plane = FakeControlPlane::start(1).await;
     let pods = plane.directory.path().join("data/pods");
     std::fs::create_dir_all(&pods).expect("a directory");
-    // Not even root can read through a link to itself.
+    // Make the Pod's directory unreadable by making it a link to itself, through which not even root can read.
     std::os::unix::fs::symlink("uid-p", pods.join("uid-p")).expect("a link");
 
     let error = Agent::start(plane.options("data")).result().await.expect_err("an error");

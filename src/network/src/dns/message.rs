@@ -49,8 +49,8 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
         return Step::Respond(refuse(query, RCODE::FormatError));
     };
 
-    // The cluster's settings and nodes only provide the addresses of a host. Its other records, such as MX, come from
-    // upstream.
+    // For a host in the cluster's DNS settings and for a node, only the addresses are answered here. Other records of
+    // such a name, such as MX, come from upstream.
     let wants_address = question.as_ref().is_some_and(|it| matches!(it.qtype, QTYPE::TYPE(TYPE::A | TYPE::AAAA)));
     let find = |name: &str| match look_up(network, name) {
         Lookup::Foreign if wants_address => look_up_host(network, name).map_or(Lookup::Foreign, Lookup::Found),

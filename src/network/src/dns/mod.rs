@@ -65,7 +65,7 @@ struct Resolver {
     upstream: Upstream,
 }
 
-/// The tasks that work for clients. One client cannot take them all.
+/// The tasks that serve TCP connections and forwarded queries. No single client can reach the total limit alone.
 struct Tasks {
     running: JoinSet<IpAddr>,
     sockets: Arc<Semaphore>,

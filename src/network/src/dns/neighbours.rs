@@ -21,7 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(3);
 /// A query for the TXT record of `dns-version.cluster.local`, which a server answers without forwarding.
 const QUERY: &[u8] = b"qu\0\0\0\x01\0\0\0\0\0\0\x0bdns-version\x07cluster\x05local\0\0\x10\0\x01";
 
-/// Keeps `servers` up to date. Each node begins with the nodes whose names follow its own, which spreads the load.
+/// Keeps `servers` up to date. Each node first probes the nodes whose names follow its own, which spreads the load.
 pub(crate) async fn follow(
     layout: Arc<Layout>,
     cluster: watch::Receiver<Arc<ClusterNetwork>>,

@@ -38,7 +38,7 @@ pub async fn check(pod_cidr: Ipv4Net) -> Result<(), Missing> {
         }
     }
 
-    // Without this condition, the program would load the modules of legacy iptables.
+    // Run `iptables-legacy` only if its `filter` table exists, because it would otherwise load its kernel modules.
     if std::fs::read_to_string("/proc/net/ip_tables_names").is_ok_and(|names| names.contains("filter"))
         && let Ok(listing) = run("iptables-legacy", &["--wait", "--list-rules"], "").await
     {

@@ -174,7 +174,8 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
         netlink.link().set(settings).execute().await.map_err(cannot(format!("set {name} up"))).map_err(failed)?;
     }
 
-    // Masquerading takes the address of the link that a packet leaves by.
+    // Give both links the node's address in the Pod network, because masquerading takes the address of the link that a
+    // packet leaves by.
     for name in [bridge, VXLAN_LINK] {
         add_address(&netlink, name, own).await.map_err(failed)?;
     }

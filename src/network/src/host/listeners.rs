@@ -25,7 +25,7 @@ fn list_listening_ports(process: &Process) -> Vec<u16> {
         }
     }
 
-    // A kernel without IPv6 lacks the second table.
+    // Ignore a socket list that cannot be read: a kernel without IPv6 has no `/proc/net/tcp6`.
     let sockets = [tcp(), tcp6()].into_iter().flat_map(Result::unwrap_or_default);
     let listening = sockets.filter(|socket| socket.state == TcpState::Listen && inodes.contains(&socket.inode));
     listening.map(|socket| socket.local_address.port()).collect()

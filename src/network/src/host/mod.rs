@@ -104,8 +104,8 @@ pub(crate) fn lock() -> io::Result<UnixDatagram> {
     UnixDatagram::bind_addr(&SocketAddr::from_abstract_name("quiltd-network")?)
 }
 
-/// Waits for the lock. The network task of a `Node` handle that has just been dropped may still be running, and would
-/// restore the table and the routes that the caller is about to remove.
+/// Waits for the lock that `lock` takes. The network task of a `Node` handle that has just been dropped may still hold
+/// it, and would restore the table and the routes that the caller is about to remove.
 async fn wait_for_lock() -> Result<UnixDatagram, String> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {

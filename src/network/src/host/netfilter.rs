@@ -53,7 +53,7 @@ pub(crate) async fn replace(transaction: String) -> Result<(), String> {
     {
         let clients = restore_clients(&listing, &transaction);
         if !clients.is_empty() {
-            // If this fails, the table is replaced without the clients.
+            // If restoring the clients fails, the transaction is applied again below, without them.
             let applied = apply(&format!("{transaction}{clients}")).await;
             if applied.is_ok() {
                 return Ok(());

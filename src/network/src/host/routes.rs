@@ -54,14 +54,14 @@ fn read_route(message: RouteMessage, names: &BTreeMap<u32, String>) -> Option<Ro
     for attribute in attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(address)) => to = address,
-            // A link that was deleted meanwhile has taken its routes along.
+            // Skip the route if its link has been deleted meanwhile, because that has deleted the route too.
             RouteAttribute::Oif(index) => link.clone_from(names.get(&index)?),
             _ => {}
         }
     }
     let to = Ipv4Net::new(to, header.destination_prefix_length).ok()?;
 
-    // The kernel keeps the path MTU of an address as a cloned route.
+    // Skip cloned routes, in which the kernel only caches the path MTU of an address.
     let is_wanted = header.table == RouteHeader::RT_TABLE_MAIN && !header.flags.contains(RouteFlags::Cloned);
     is_wanted.then_some(Route {
         to,
@@ -113,7 +113,8 @@ pub(crate) async fn apply(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv
         result = result.and(done);
     }
 
-    // A change on a netlink connection that has ended looks like a success. A final query reveals that.
+    // A change on a netlink connection that has ended looks like a success, so finish with a query, which fails on such
+    // a connection.
     result.and(links::find_index(&netlink, VXLAN_LINK).await.map(drop))
 }
 

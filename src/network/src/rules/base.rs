@@ -20,7 +20,7 @@ const SETS: [(&str, &str); 16] = [
     // The verdicts that differ for clients that are not on this node.
     ("outside_services", "type ipv4_addr . inet_proto . inet_service : verdict"),
     ("outside_ports", "type inet_proto . inet_service : verdict"),
-    // Whether the source address of such a client is masqueraded.
+    // Whether the source address of a client that is not on this node is masqueraded.
     ("snat_services", "type ipv4_addr . inet_proto . inet_service : verdict"),
     ("snat_ports", "type inet_proto . inet_service : verdict"),
     // The address of each Pod as source and destination, for a Pod that reaches itself through a Service.
@@ -61,7 +61,8 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
 
     let sources = rules![
         "iifname \"lo\" accept",
-        // `route_localnet` is on, for node ports at 127.0.0.1.
+        // Drop loopback addresses on other links. The kernel would accept them, because `route_localnet` is on for node
+        // ports at 127.0.0.1.
         "ip daddr 127.0.0.0/8 drop",
         "ip saddr 127.0.0.0/8 drop",
         "iifname \"{POD_LINK_PREFIX}*\" fib saddr . iif oif missing drop",
@@ -94,7 +95,8 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         // Leave the host's resolver alone, such as systemd's at 127.0.0.53.
         "ip daddr 127.0.0.2-127.255.255.255 th dport 53 accept",
         "fib daddr type local {BY_PORT} vmap @ports",
-        // Without another route, the Service range leads to the bridge, so this address has no Service.
+        // The Service range is routed to the bridge if the host has no other route to it. A packet that still leaves by
+        // the bridge has matched no Service, so refuse it.
         "oifname \"{bridge}\" goto refuse",
     ];
 
@@ -117,7 +119,8 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
     ];
 
     let forward = rules![
-        // Once masqueraded, a Pod's VXLAN packet would pass for a packet of this node.
+        // Drop VXLAN packets that a Pod sends to another node: once masqueraded, they would pass for packets of this
+        // node.
         "{vxlan} ip daddr @peers drop",
         "ct state established,related accept",
         "ip saddr {subnet} ct state invalid drop",
@@ -128,8 +131,9 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         "ip daddr vmap @ingress",
     ];
 
-    // A packet for a cluster IP was not translated: the Service has no such port, or is newer than the connection. In a
-    // network that overlaps the Service range, a node or a replica may have the same address.
+    // Refuse a packet for a cluster IP that was not translated: the Service has no such port, or is newer than the
+    // connection. Nodes and replicas are exempt, because in a network that overlaps the Service range their address may
+    // equal a cluster IP.
     let untranslated = rules![
         "ip daddr @peers return",
         "ip daddr . tcp dport @replicas return",

@@ -150,7 +150,7 @@ impl Rules {
         replace_members(&mut self.table, &mut self.replicas, "replicas", keys);
     }
 
-    /// Sets the name servers of other nodes that get the queries of Pods while the agent is away.
+    /// Sets the name servers of other nodes that get the queries of Pods while the agent is down.
     pub(crate) fn set_name_servers(&mut self, servers: Vec<SocketAddrV4>, cluster: &ClusterNetwork) {
         self.name_servers = servers;
         self.update_standby(cluster);
@@ -162,7 +162,8 @@ impl Rules {
         let mut servers = vec![(standby::frontend(self.layout.api_address(), Protocol::Tcp), &*replicas)];
         for protocol in [Protocol::Udp, Protocol::Tcp] {
             let frontend = standby::frontend(self.layout.dns_address(), protocol);
-            // If a Service has claimed the address of the name server, DNS does not depend on the agent.
+            // Add fallback servers only if no Service has claimed the address of the name server. If one has, DNS does
+            // not depend on the agent.
             let stronger_claims = (frontend, Rank::Api, String::new())..(frontend, Rank::Dns, String::new());
             if self.claims.range(stronger_claims).next().is_none() {
                 servers.push((frontend, &self.name_servers));
@@ -243,8 +244,8 @@ impl Rules {
         !self.changed_udp.is_empty()
     }
 
-    /// Whether the kernel sends a UDP flow for `frontend` to an `endpoint` that the rules would not choose any more. Such a
-    /// flow lasts for as long as its client sends. `is_own` says whether the node has an address.
+    /// Whether the kernel sends a UDP flow for `frontend` to an `endpoint` that the rules would not choose any more.
+    /// Such a flow lasts for as long as its client sends. `is_own` says whether a given address belongs to this node.
     pub(crate) fn is_stale_flow(
         &self,
         frontend: SocketAddrV4,

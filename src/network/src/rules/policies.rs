@@ -8,8 +8,8 @@ use super::table::{Object, any_of, push_chain};
 use super::{protocol_name, standby};
 use crate::layout::Layout;
 
-/// Up to this many pairs of a peer and a port get a rule each, instead of one rule with sets. The time to load sets grows
-/// with the square of their number, and each one slows down every later run of `nft`.
+/// Up to this many pairs of a peer and a port get a rule each, instead of one rule with sets. The time to load sets
+/// grows with the square of their number, and each set slows down every later run of `nft`.
 const PLAIN_RULES_MAX: usize = 32;
 
 pub(super) fn objects(address: Ipv4Addr, policy: &PodPolicy, layout: &Layout, cluster: &ClusterNetwork) -> Vec<Object> {
@@ -75,7 +75,8 @@ fn rules_for_agent(allowed: &[PolicyRule], layout: &Layout, cluster: &ClusterNet
     let api = layout.api_address();
     let dns = layout.dns_address();
     let replicas = standby::list_replicas(cluster);
-    // Replicas on loopback, as those of `quiltd dev`, are not listed.
+    // Replicas on loopback, such as those of `quiltd dev`, are not listed. So if the list is empty, test the policy
+    // against the default API port on loopback.
     let local = replicas.is_empty().then(|| SocketAddrV4::new(Ipv4Addr::LOCALHOST, crate::layout::DEFAULT_API_PORT));
     let allows_api = replicas.into_iter().chain(local).chain([api]).any(|to| allows(allowed, Protocol::Tcp, to));
 

@@ -130,7 +130,8 @@ impl Target {
 /// Adds the objects that send a frontend's connections to a random endpoint, and returns the name of their chain.
 ///
 /// All frontends with the same number of endpoints share a chain, because `nft` slows down with the number of chains.
-/// Each chain has its own map, because `nft` 1.0.6 cannot add a rule for such a map once the map exists.
+/// Each chain has its own map, because `nft` 1.0.6 cannot add a rule that uses such a map in a later transaction than
+/// the one that created the map.
 pub(super) fn push_random(
     objects: &mut Vec<Object>,
     map: &str,
@@ -258,7 +259,8 @@ fn select_hinted(service: &Service, index: usize, node: &str, zone: &str) -> Opt
         .or_else(|| select(|endpoint| endpoint.for_zones.as_slice(), zone))
 }
 
-/// Returns the accepted endpoints of the port at `index` that are ready or, if none is, those that are terminating.
+/// Returns the endpoints of the port at `index` that pass `accepts` and are ready or, if none is, those that are
+/// terminating.
 fn select_endpoints(service: &Service, index: usize, accepts: impl Fn(&Endpoint) -> bool) -> Vec<SocketAddrV4> {
     let select = |ready: bool| -> Vec<_> {
         let endpoints = service.endpoints.iter().filter(|endpoint| endpoint.ready == ready);

@@ -1,8 +1,9 @@
 //! The nftables objects that keep the API and DNS reachable for Pods while the agent, which normally serves both, is
 //! stopped or hangs. API connections then go to the replicas, and DNS queries to other nodes.
 //!
-//! The agent's name server sends itself a datagram a few times a second. A rule turns each datagram into elements of
-//! two sets, which expire. So the kernel notices by itself when the agent is away.
+//! The agent's name server sends itself a datagram a few times a second. A rule refreshes the elements of the sets
+//! `serving` and `running` at each datagram. Without datagrams the elements expire, so the kernel notices by itself
+//! when the agent is down.
 
 use std::net::SocketAddrV4;
 

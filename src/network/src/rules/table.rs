@@ -53,9 +53,9 @@ pub(super) fn any_of(values: impl IntoIterator<Item: Display>) -> String {
 
 #[derive(Debug, Default)]
 pub(super) struct Table {
-    /// The number of users of each set and chain. An element has one user, and is not kept here.
+    /// The number of references to each set and chain. Elements are not counted here, because each has only one.
     users: BTreeMap<Object, isize>,
-    /// The change in the number of each object's users since the last transaction.
+    /// The change in the number of references to each object since the last transaction.
     changes: BTreeMap<Object, isize>,
 }
 

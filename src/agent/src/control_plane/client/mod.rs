@@ -37,8 +37,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// The slowest upload rate that is assumed. Buffers hide how much of a request has arrived, so its body gets the time
 /// that it takes at this rate.
 const UPLOAD_BYTES_PER_SEC: u64 = 8 << 10;
-/// Only responses above this size count as a download in progress. Small responses, such as those to heartbeats, must
-/// not prolong a request that hangs.
+/// Only responses above this size count as a download in progress, which extends the time limit of the other requests
+/// to the same replica. Small responses, such as those to heartbeats, must not prolong a request that hangs.
 const SMALL_RESPONSE_BYTES: usize = 8 << 10;
 const CA_TIMEOUT: Duration = Duration::from_secs(3);
 /// The largest response. It is enough for the network of a large cluster, and limits the memory that a broken server
@@ -95,8 +95,8 @@ impl ApiRequest {
 
     /// Marks the request as one whose route older replicas lack. Their 404 then counts as no response.
     ///
-    /// The mark is for routes that release 0.4.0 lacks. It is also for routes that the unsupported release 0.3.0 lacks,
-    /// if the agent must wait for the upgrade of such a replica and not act on a refusal.
+    /// Use it for routes that release 0.4.0 lacks. Also use it for routes that the unsupported release 0.3.0 lacks, if
+    /// the agent must wait for the upgrade of such a replica and not act on a refusal.
     pub(crate) fn on_new_route(self) -> Self {
         Self { is_new: true, ..self }
     }
@@ -311,8 +311,9 @@ impl ControlPlane {
             wait += Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_SEC);
         }
 
-        // `wait` is granted once, and only the shorter `PAUSE_MAX` is renewed by downloads. Otherwise one download
-        // every few minutes would keep a lost poll alive for ever.
+        // Wait for `wait` once, and then for `PAUSE_MAX`, which starts anew whenever a download from this replica makes
+        // progress. If downloads renewed `wait` too, one download every few minutes would keep a lost long poll alive
+        // for ever.
         let mut sending = std::pin::pin!(builder.send());
         let early = tokio::time::timeout(wait, &mut sending).await;
         let sent = match early {
@@ -432,7 +433,7 @@ pub(crate) fn log_if_failed(replica: &Replica, response: &Response) {
     let status = response.status().as_u16();
     match status {
         ..400 => {}
-        // These are usual after the deletion of a Pod, and during an election.
+        // Log these only at debug level: 404 is usual after the deletion of a Pod, and 503 during an election.
         404 | 503 => debug!(replica = %replica.url, path, status, request_id, "a request has failed"),
         400..500 => info!(replica = %replica.url, path, status, request_id, "a request has failed"),
         _ => warn!(replica = %replica.url, path, status, request_id, "a request has failed"),

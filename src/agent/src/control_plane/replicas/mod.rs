@@ -172,8 +172,8 @@ impl Replicas {
         self.choose_among(self.by_preference(tried), max_age).await
     }
 
-    /// Chooses a given replica, and a learned one only if no given replica responds. This is for questions about the
-    /// replica itself.
+    /// Chooses a given replica, and a learned one only if no given replica responds. This is for requests that ask a
+    /// replica about itself, which should reach the replica that the user has named.
     ///
     /// # Errors
     /// No replica responds. The list is empty if all were in `tried`.
@@ -253,7 +253,8 @@ impl Replicas {
     async fn probe(&self, replica: &Arc<Replica>) -> Result<bool, reqwest::Error> {
         let mut response = match self.send_probe(replica).await {
             Ok(response) => response,
-            // The answer may be waiting behind a download from this replica.
+            // A timeout during a download from this replica is no failure, because the answer may be queued behind the
+            // download. Keep the known health.
             Err(error) if error.is_timeout() && replica.downloads.is_within(GRACE) => {
                 return Ok(replica.health() != Health::Failed);
             }
@@ -273,7 +274,7 @@ impl Replicas {
         }
 
         replica.mark_ready();
-        // Only TLS shows that the addresses come from the control plane.
+        // Learn the other replicas only over TLS, which proves that their addresses come from the control plane.
         if response.url().scheme() == "https"
             && let Some(header) = response.headers().get(members::HEADER)
         {
@@ -320,13 +321,14 @@ impl Replicas {
         }
     }
 
-    /// Keeps the list of replicas up to date, and never completes. It asks more often at first, when replicas may still
-    /// be starting.
+    /// Keeps the list of replicas up to date, and never completes. It probes more often at first, when replicas may
+    /// still be starting.
     pub async fn refresh(&self, which: Refresh) {
         let mut pause = PROBE_INTERVAL;
         loop {
             match which {
-                // During a download the probe would wait behind it, and lose the race against another replica.
+                // Skip the probe during a download: it would be queued behind the download, so another replica would
+                // answer first and be chosen.
                 Refresh::InUse if self.by_preference(&[]).iter().any(|one| one.downloads.is_within(GRACE)) => {}
                 Refresh::InUse => drop(self.choose(&[], Duration::ZERO).await),
                 Refresh::All => {
@@ -390,7 +392,8 @@ impl Replicas {
             };
             let _is_paused = replica.downloads.limit_pause(GRACE, failed).await;
 
-            // On a slow link, data may arrive again while the others are probed.
+            // On a slow link, `replica` may send data again while the other replicas are probed. The failover is then
+            // abandoned.
             let paused = Instant::now();
             let is_lost = || {
                 let has_sent = replica.received() != received || replica.downloads.is_within(paused.elapsed());

@@ -13,7 +13,8 @@ use tracing::{info, warn};
 
 use crate::host::progress::LastProgress;
 
-/// The round trips that a time limit allows. TCP, TLS and a small request take three or four.
+/// The time limit for connecting and one small request is at least this many round trips. TCP, TLS and the request take
+/// three or four.
 const EXCHANGE_ROUND_TRIPS: u32 = 5;
 /// The upper bound of a time limit that has grown with the round trip.
 pub(super) const EXCHANGE_TIMEOUT_MAX: Duration = Duration::from_secs(20);
@@ -33,7 +34,8 @@ pub struct Replica {
     /// Whether the user has named the replica. Otherwise it was learned from another replica.
     pub is_given: bool,
     health: Mutex<Health>,
-    /// The bytes that connections have received from the replica. As long as this grows, the replica does not hang.
+    /// The bytes that connections have received from the replica. While this count grows, the replica is known not to
+    /// hang.
     pub(crate) received: AtomicU64,
     /// The progress of large responses from the replica. Its other responses wait behind them.
     pub(crate) downloads: LastProgress,

@@ -16,16 +16,16 @@ use super::replica::EXCHANGE_TIMEOUT_MAX;
 use crate::error::AgentError;
 
 const COMMON_NAME: &str = "kubernetes.default.svc";
-/// How much of one response may be on its way. All other responses on the connection wait behind it: for half a second at
-/// 2 Mbit/s, and for eight seconds with hyper's default.
+/// The HTTP/2 stream window: how much of one response may be in flight. All other responses on the connection wait
+/// behind that data: at 2 Mbit/s for half a second, compared with eight seconds for hyper's default window.
 const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 /// The interval of HTTP/2 pings, which detect a frozen replica long before the timeout of a long poll. No ping is sent
 /// while the node's heartbeats use the connection at their usual interval.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns a configuration that trusts only `authority`. The hosts of the URLs in `given` must be in their
-/// certificates.
+/// Returns a configuration that trusts only `authority`. A server that is reached by a URL in `given`, which the user
+/// has configured, must have that URL's host in its certificate.
 ///
 /// # Errors
 /// A certificate is invalid, or there is none.

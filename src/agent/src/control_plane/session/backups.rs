@@ -40,8 +40,8 @@ impl Session {
         Ok(self.send(ApiRequest::post(self.path("/directories"), body).on_new_route()).await?.body)
     }
 
-    /// Returns a client for a restic repository. `side` is `own` for the repository of the volume's claim, and `source`
-    /// for the repository that the volume is filled from.
+    /// Returns a client for a restic repository. `side` is `own` for the repository that holds the backups of the
+    /// volume's PersistentVolumeClaim, and `source` for the repository that the volume is restored from.
     pub(crate) fn open_repository(&self, volume: &str, side: &str) -> Result<RepositoryClient, String> {
         let base = self.path(&format!("/volumes/{volume}/restic/{side}/"));
         Ok(RepositoryClient { http: self.inner.control.build_bulk_client()?, session: self.clone(), base })

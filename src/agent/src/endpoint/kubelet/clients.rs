@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 /// The limit for connections of anonymous clients, including all connections that are still in their handshake.
 const ANONYMOUS_MAX: usize = 256;
 
-/// Whether a certificate that the trusted CA has signed belongs to the agent's control plane. A company's CA has signed
-/// many other certificates too.
+/// Whether a certificate that the trusted CA has signed belongs to the agent's control plane. The signature alone does
+/// not prove that, because the CA may be a company's, which has signed many other certificates too.
 ///
 /// A replica presents a certificate that names the `cluster`. A replica that lacks the key of the CA presents its
 /// serving certificate instead, which is valid for one of the `replicas`.

@@ -211,7 +211,7 @@ fn build_acceptor(
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// Answers a request for metrics. Returns `None` if the path is not one of those.
+/// Answers a request for metrics. Returns `None` if the path is not a metrics path.
 async fn scrape(metrics: &NodeMetrics, client: Client, request: &Request<Incoming>) -> Option<Response<Body>> {
     let path = request.uri().path();
     // When the control plane proxies a request and has authorized its client, it puts a prefix before the path.

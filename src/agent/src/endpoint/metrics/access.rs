@@ -14,7 +14,7 @@ use tracing::debug;
 use super::refuse;
 use crate::control_plane::session::Session;
 
-/// How long a permission is cached. A kubelet caches for five minutes.
+/// How long the decision that a token may read an endpoint is cached. A kubelet caches it for five minutes.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 const REMEMBERED_MAX: usize = 1_000;
 const TOKEN_BYTES_MAX: usize = 16 << 10;

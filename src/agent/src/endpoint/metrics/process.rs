@@ -37,6 +37,6 @@ pub fn register_process(registry: &mut Registry) {
 
 /// Returns the boot time of the host, in seconds since the Unix epoch.
 pub(super) fn boot_time() -> Option<u64> {
-    // `procfs::boot_time_secs` caches this value, which changes when the clock is set.
+    // Do not use `procfs::boot_time_secs`: it caches the boot time, which changes when the clock is set.
     Some(KernelStats::current().ok()?.btime)
 }

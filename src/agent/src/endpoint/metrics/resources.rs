@@ -146,7 +146,7 @@ pub(super) fn encode_resource(sample: &Sample) -> String {
         }
     }
 
-    // Each value gets a timestamp, because readers compute rates from these.
+    // Append the time of the sample to each value, because scrapers compute rates from these timestamps.
     let time_ms = sample.time.as_millisecond();
     let stamp = |line: &str| if line.starts_with('#') { format!("{line}\n") } else { format!("{line} {time_ms}\n") };
     series.encode().lines().map(stamp).collect()

@@ -17,7 +17,7 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(8);
 /// The time limit for measuring the files that containers have written. If it expires, only those sizes are missing.
 const LAYERS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The counters that every runtime has.
+/// The counters that every container runtime provides.
 const BASIC: [Counter; 2] = [Counter::CpuTime, Counter::WorkingSet];
 
 pub(super) struct Sample {

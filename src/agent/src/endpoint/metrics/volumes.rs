@@ -1,5 +1,5 @@
-//! Measures how full the volumes of pods are. A volume that is a directory shares its disk with others, so its capacity
-//! is that of the disk.
+//! Measures how full the volumes of pods are. A volume that is a directory shares its disk with other files, so its
+//! capacity is that of the disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

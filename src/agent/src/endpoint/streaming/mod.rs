@@ -136,7 +136,7 @@ impl Streaming {
     }
 }
 
-/// Serves the connection in a task, once the answer has switched its protocol.
+/// Serves the connection in a task, once the HTTP upgrade has completed.
 fn switch<F: Future<Output = ()> + Send>(
     request: Request<Incoming>,
     serve: impl FnOnce(TokioIo<Upgraded>) -> F + Send + 'static,

@@ -143,7 +143,7 @@ async fn serve(io: impl AsyncRead + AsyncWrite + Send + 'static, pod: &Arc<PodSt
         }
     }
 
-    // The forwarding tasks finish, so that the ports still get what the client has sent.
+    // Wait for the forwarding tasks to finish, so that the ports still get what the client has sent.
     drop(connection);
     while forwards.join_next().await.is_some() {}
 }
@@ -176,7 +176,7 @@ async fn forward(pod: Arc<PodState>, first: (Stream, Purpose), second: oneshot::
         Ok(port) => spdy::forward(port, data, &errors.writer).await,
         Err(text) => {
             let _gone = errors.writer.write(text.into()).await;
-            // A client waits for the end of both streams.
+            // Close both streams, because the client waits for the end of both.
             let _gone = (data.writer.finish().await, errors.writer.finish().await);
         }
     }

@@ -25,7 +25,7 @@ pub(super) struct Measurement {
     pub(super) is_complete: bool,
 }
 
-/// The names and runs of the containers that are running.
+/// Lists the running containers of a pod, each with its name and the ID of its current start.
 fn list_running(state: &PodState) -> Vec<(String, RunId)> {
     state.seen().borrow().records().filter_map(|record| Some((record.name.clone(), record.run_id()?))).collect()
 }

@@ -36,7 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 /// How long an evicted pod may take to end before the next one is chosen.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// After this many measurements in a row that lack the runtime's figures, a pod is chosen from the incomplete figures.
+/// After this many measurements in a row that lack the container runtime's usage figures, a pod is chosen for eviction
+/// from the incomplete figures.
 const INCOMPLETE_MAX: u32 = 5;
 const RUNTIME_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(10);
@@ -136,11 +137,11 @@ impl Monitor {
         }
     }
 
-    /// Removes images and the data of deleted claims, or evicts one pod, if the node is still short of a resource.
-    /// `incomplete` counts the measurements in a row that have lacked the runtime's figures.
+    /// Removes images and the data of deleted PersistentVolumeClaims, or evicts one pod, if the node is still short of
+    /// a resource. `incomplete` counts the measurements in a row that have lacked the runtime's usage figures.
     async fn relieve(&self, pods: &Pods, incomplete: &mut u32) {
-        // While the runtime is down, its usage figures are missing and it stops no container. So the wrong pods would
-        // be evicted, one after the other, and none of them would end.
+        // Evict nothing while the runtime is down. Its usage figures are missing then and it stops no container, so the
+        // wrong pods would be evicted, one after the other, and none of them would end.
         if !is_runtime_up(pods).await {
             return;
         }
@@ -157,7 +158,8 @@ impl Monitor {
         let measured = consumption::measure(pods, list_candidates(pods), shortage.resource).await;
         *incomplete = if measured.is_complete { 0 } else { *incomplete % INCOMPLETE_MAX + 1 };
 
-        // The shortage may have ended during the measurement.
+        // Evict nothing while the runtime's figures are still awaited, or if the shortage has ended during the
+        // measurement.
         let awaits_runtime = (1..INCOMPLETE_MAX).contains(incomplete);
         if awaits_runtime || self.shortages().iter().all(|now| now.resource != shortage.resource) {
             return;

@@ -29,8 +29,8 @@ impl Consumption {
     }
 }
 
-/// Whether a Pod may be evicted. The Pod that deletes the data of a claim may not: it frees the disk, and nothing would
-/// replace it.
+/// Whether a Pod may be evicted. The Pod that deletes the data of a PersistentVolumeClaim may not: it frees the disk,
+/// and no controller would create it again.
 pub(super) fn is_evictable(pod: &Pod) -> bool {
     !pod.is_critical() && cleaned_volume(pod).is_none()
 }
@@ -60,7 +60,7 @@ pub(super) fn pressure_message(pod: &Pod, used: &Consumption, shortage: Shortage
     let mut message =
         format!("The node was low on resource: {name}. Threshold quantity: {minimum}, available: {available}. ");
 
-    // Containers can request only memory and disk space.
+    // Name containers only for memory and disk space, the only resources that they can request.
     if resource > Resource::Disk {
         return message;
     }

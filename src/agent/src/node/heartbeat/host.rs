@@ -22,8 +22,8 @@ use crate::host::facts::read_text;
 use crate::host::identity::{DataDirectory, new_key};
 
 const FILE: &str = "host.json";
-/// A marker that exists once the host was refused. Without it, the copy would take the node whenever the original is
-/// away for a moment.
+/// A marker that exists once the host was refused. Without it, the copy would take over the node whenever the original
+/// is down for a moment.
 const REFUSED_FILE: &str = "refused";
 const ID_DIGITS: usize = 12;
 
@@ -37,7 +37,7 @@ pub(crate) struct Host {
     /// The inode of the data directory.
     inode: u64,
     address: IpAddr,
-    /// Whether the host has yet to find out that it is not a copy.
+    /// Whether this host may be a copy, and still has to wait and see whether the original sends heartbeats.
     may_be_copy: bool,
 }
 
@@ -45,7 +45,7 @@ impl Host {
     /// Returns the stored identity if the host is unchanged. Otherwise creates and stores a new one.
     ///
     /// # Errors
-    /// The host was refused as this `node`.
+    /// The control plane has refused this host earlier, as a copy of `node`.
     pub(crate) fn identify(data: &DataDirectory, node: &Session, address: IpAddr) -> Result<Self, AgentError> {
         let marker = data.join(REFUSED_FILE);
         if read_text(&marker).as_deref() == Some(node.node_id()) {
@@ -80,7 +80,7 @@ impl Host {
     }
 
     /// Waits for more than two heartbeat intervals if this host may be a copy, so that the original can claim the node
-    /// before any Pod runs here. Fails if it does.
+    /// before any Pod runs here. Fails if the original does so.
     pub(crate) async fn wait_for_original(
         &mut self,
         data: &DataDirectory,

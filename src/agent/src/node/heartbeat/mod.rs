@@ -121,7 +121,8 @@ pub(crate) async fn run(
             Err(_) if session.is_copy() => return,
             Err(_) if is_replaced && !was_replaced => {
                 warn!("another host has sent a heartbeat for this node, perhaps a copy of this one: keeping the node");
-                // The Node object may describe the other host by now.
+                // Describe the node again in the next heartbeat, because the Node object may describe the other host by
+                // now.
                 described = None;
             }
             Ok(answer) => {
@@ -145,7 +146,7 @@ pub(crate) async fn run(
                 tokio::select! {
                     () = sleep(interval) => {}
                     () = changed(&mut health) => {}
-                    // A plugin may report its devices one by one.
+                    // Wait a little after a change, because a device plugin may report its devices one by one.
                     () = changed(&mut devices).then(|()| sleep(interval / 10)) => {}
                 }
             }

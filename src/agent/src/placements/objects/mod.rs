@@ -23,10 +23,10 @@ use crate::control_plane::client::ApiResponse;
 use crate::control_plane::session::{Session, SessionError};
 use crate::pod::assignment::Assignment;
 
-/// The limit for the IDs in the URL of one request.
+/// The limit for the total length of the IDs in the URL of one request.
 const QUERY_BYTES: usize = 4 << 10;
-/// The size that each download counts in addition to its content. The Pods that have downloaded the fewest bytes go
-/// first, so with this a Pod also loses priority by empty objects and failures.
+/// The bytes that are added to the size of each download. The Pods that have downloaded the fewest bytes go first, so
+/// this makes a Pod lose priority even when its download fails or brings empty objects.
 const REQUEST_BYTES: usize = 16 << 10;
 
 /// A placement whose Pod cannot be read.
@@ -121,8 +121,8 @@ impl Objects {
 
         tokio::select! {
             biased;
-            // While `is_pending` is set, the cache may lack Pods. The caller would stop every Pod that is missing from
-            // the returned placements.
+            // Do not return for a finished download while `is_pending` is set. The cache may lack Pods then, and the
+            // caller would stop every Pod that is missing from the returned placements.
             (batch, outcome) = self.downloads.wait_for_next(), if !self.is_pending => {
                 self.finish_download(&batch, outcome);
                 Ok(Update::Downloaded(self.resolve()))
@@ -255,7 +255,8 @@ impl Objects {
         }
 
         for object in outcome.objects {
-            // Meanwhile the object may have left the list, or have arrived in another batch.
+            // Store the object only if it is still needed: meanwhile it may have left the list, or have arrived in
+            // another batch.
             if self.is_older_than(&object.id, batch.list) {
                 self.hold(object, batch.list);
             }
@@ -271,7 +272,8 @@ impl Objects {
             Some(_) => Content::Pod(object.to_string()),
             None => Content::Source(Source::new(read_resource(&id), object)),
         };
-        // With the revision 0, a new Pod of the same name is read once it is listed.
+        // Store a deleted object with the revision 0, so that a new Pod of the same name counts as changed and is read
+        // once it is listed.
         let revision = if matches!(content, Content::Gone) { 0 } else { revision };
 
         self.changed.insert(id.clone());

@@ -106,7 +106,8 @@ impl Csi {
             return Ok(refused);
         }
 
-        // For a driver that has changed, the first report only removes the old entry. The second adds the new one.
+        // Report again after a refusal. For a driver that has changed, the first report only removes its old entry from
+        // the CSINode, and the second adds the new one.
         Ok(self.session.report_storage(&storage).await?.refused)
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct Wanted {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Group {
     pub(crate) id: u32,
-    /// Gives the files of a directory to the group.
+    /// Changes the group ownership of the files in a directory to the given ID.
     pub(crate) apply: fn(&Path, u32) -> io::Result<()>,
 }
 
@@ -117,7 +117,7 @@ impl Csi {
         }
     }
 
-    /// Publishes a volume again if its driver asks for that, as for new tokens.
+    /// Publishes a volume again if its driver requires that (`requiresRepublish`), for example to receive new tokens.
     pub(crate) async fn republish(self: &Arc<Self>, wanted: Wanted) -> Result<(), Failure> {
         let is_due = self.find_record(&wanted)?.is_some_and(|record| record.is_ready && record.requires_republish);
         if is_due { self.stage_and_publish(wanted).await.map(drop) } else { Ok(()) }
@@ -230,7 +230,8 @@ impl Csi {
 
         let staged = self.call_recorded(&before, &record, stage).await;
         let is_undone = users.is_empty() && self.records.find(&before.pod, &before.name).as_ref() == Some(&before);
-        // If the staging directory cannot be removed, the driver has mounted the volume despite its failure.
+        // Remove the staging directory after a failed call. If that fails too, the driver has mounted the volume
+        // despite its failure, so record the volume as staged.
         if is_undone {
             let removed = record.remove_staging();
             if removed.is_err() {
@@ -348,8 +349,8 @@ impl Csi {
     }
 
     async fn unmount(&self, mut record: Record) -> Result<(), Failure> {
-        // A volume that the driver does not know counts as unmounted. If it is still mounted, removing its directory
-        // fails.
+        // Treat the driver's `NotFound` as a successful unmount. That is safe: if the volume is still mounted, removing
+        // its directory below fails.
         let allow_gone = |status: Status| if status.code() == Code::NotFound { Ok(api::Empty {}) } else { Err(status) };
         let at = |record: &Record, path| with_deadline(api::VolumePath { volume_id: record.handle.clone(), path });
         let remove = async |record: &Record, remove: fn(&Record) -> io::Result<()>| {

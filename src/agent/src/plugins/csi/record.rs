@@ -39,7 +39,7 @@ pub(super) struct Record {
     /// The path at which the volume may be staged.
     pub(super) staged_at: Option<PathBuf>,
     pub(super) may_be_published: bool,
-    /// Whether the volume was published and given to its `fsGroup`. Its mount may be gone since.
+    /// Whether the volume was published and the Pod's `fsGroup` was applied to its files. Its mount may be gone since.
     pub(super) is_ready: bool,
 }
 
@@ -202,7 +202,7 @@ impl Records {
     }
 }
 
-/// Unmounts the volumes of a node whose drivers are gone for good. `directory` has its records.
+/// Unmounts the volumes of a node whose drivers are gone for good. `directory` holds the node's `Record` files.
 pub(crate) fn remove_mounts(directory: PathBuf) -> io::Result<()> {
     let records = Records::read(directory)?;
     let all = records.select(|_| true);

@@ -24,8 +24,8 @@ use crate::control_plane::session::SessionError;
 use crate::logs::inotify;
 
 const REGISTRY: &str = "plugins_registry";
-/// The interval at which the report is repeated, since the control plane may have been restored, or a user may have
-/// deleted the CSINode.
+/// The interval at which the drivers are reported again, since the control plane may have been restored, or a user may
+/// have deleted the CSINode.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The time for drivers that ran before this agent to register again. A report without them would take them out of the
 /// CSINode.
@@ -102,7 +102,7 @@ async fn keep_reporting(csi: &Csi) {
     let mut backoff = RetryBackoff::default();
     sleep(FIRST_REPORT_DELAY).await;
     loop {
-        // A node that has never had a driver has no CSINode.
+        // Send no report if the node has never had a driver, because such a node has no CSINode.
         let reported = if csi.records.directory.exists() { Some(csi.report().await) } else { None };
         match reported {
             Some(Err(SessionError::Unavailable(_))) => {

@@ -134,7 +134,7 @@ impl DevicePlugins {
             free.sort_by_key(|id| !preferred.contains(id));
         }
 
-        // The sort is stable, so the plugin's preference still orders the reusable devices, and also the others.
+        // Put the reusable devices first. The sort is stable, so both groups stay ordered by the plugin's preference.
         free.sort_by_key(|id| !reusable.contains(id));
         free.truncate(count);
 

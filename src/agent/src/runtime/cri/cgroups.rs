@@ -45,7 +45,7 @@ impl Cgroups {
     pub(super) fn parent(&self, uid: &str) -> String {
         let root = self.root();
         if self.uses_systemd {
-            // A dash in the name of a slice separates it from its parent.
+            // Replace the dashes of the uid, because systemd reads a dash in the name of a slice as a level of nesting.
             format!("{root}/{}-pod{}.slice", self.root, uid.replace('-', "_"))
         } else {
             format!("{root}/pod{uid}")
@@ -65,8 +65,8 @@ impl Cgroups {
 
         if self.is_v2 {
             resources.unified.insert("memory.oom.group".to_owned(), "1".to_owned());
-            // Only with this setting does runc pass the limit to systemd, which would otherwise allow swap again at its
-            // next reload. The kernel may lack the file.
+            // Also set `memory.swap.max`, if the kernel has that file. Only then does runc pass the swap limit to
+            // systemd, which would otherwise allow swap again at its next reload.
             if resources.memory_limit_in_bytes > 0 && self.mount.join("system.slice/memory.swap.max").exists() {
                 resources.unified.insert("memory.swap.max".to_owned(), "0".to_owned());
             }
@@ -143,7 +143,7 @@ impl Cgroups {
 
     async fn limit(&self, cgroup: &str, limits: CgroupLimits) -> io::Result<()> {
         if self.uses_systemd {
-            // systemd would overwrite values that are written to the files directly.
+            // Set the limits through systemd, which would overwrite values that are written to the files directly.
             return systemctl(&["set-property", "--runtime", unit(cgroup)], &properties(limits)).await;
         }
 
@@ -203,7 +203,7 @@ impl Cgroups {
             let _absent = std::fs::remove_dir_all(format!("{SYSTEMD_PROPERTIES}/{}.d", unit(cgroup)));
         }
 
-        // With v1 there are hierarchies that systemd does not manage.
+        // Remove the remaining directories, because with v1 there are hierarchies that systemd does not manage.
         self.directories(cgroup).iter().try_for_each(|directory| remove_tree(directory))
     }
 

@@ -66,8 +66,8 @@ async fn try_start(
                     continue;
                 }
                 ContainerState::ContainerCreated => {}
-                // A start that was cancelled also leaves this reason, so the container is removed and created again. If
-                // the error was real, the new container fails in the same way.
+                // A start that was cancelled also leaves the reason `StartError`, so the container is removed and
+                // created again. If the error was real, the new container fails in the same way.
                 _ if found.status.reason == START_ERROR => {}
                 _ => return Ok((other.id, found)),
             }

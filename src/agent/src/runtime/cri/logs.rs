@@ -32,7 +32,7 @@ pub(crate) async fn rotate(client: &Client, id: &str, log: &ContainerLog, run: u
     loop {
         let modified = inotify::next(&file, WatchFlags::MODIFY);
         let bytes = std::fs::metadata(&file).map(|metadata| metadata.len()).ok();
-        // The file is missing if an agent was killed after it had renamed the file.
+        // Also rotate if the file is missing, which happens if an agent was killed after it had renamed the file.
         if bytes.is_none_or(|bytes| bytes >= bytes_max) {
             log.written.send_modify(|written| written.is_rotating = true);
             let replaced = replace(client, id, log, run).await;

@@ -72,8 +72,8 @@ fn merge_dns_config(pod: &Pod, server: Ipv4Addr, host: ResolvConf) -> DnsConfig 
         ("None", _) => ResolvConf::default(),
         ("Default" | "ClusterFirst" | "", true) => host,
         ("Default", false) => {
-            // A pod reaches neither the host's loopback nor IPv6 addresses. The cluster's server forwards to such
-            // servers.
+            // Replace loopback and IPv6 servers, which a pod cannot reach, by the cluster's name server, which forwards
+            // to them.
             let reachable = |it: IpAddr| if it.is_loopback() || it.is_ipv6() { server.into() } else { it };
             ResolvConf { servers: host.servers.into_iter().map(reachable).collect(), ..host }
         }

@@ -48,8 +48,8 @@ impl ExitWatch {
     }
 
     /// Waits until the next poll is due. That is at the end of the process, and from then on after growing intervals,
-    /// because the runtime's state follows later. `at_end` is called once when the process has ended, before the
-    /// runtime has cleaned up.
+    /// because the runtime reports the end only some time later. `at_end` is called once when the process has ended,
+    /// before the runtime has cleaned up.
     pub(super) async fn next_poll(&mut self, at_end: impl FnOnce()) {
         if let Some(pidfd) = &self.pidfd {
             if timeout(RUNNING_POLL_INTERVAL, pidfd.exited()).await.is_err() {

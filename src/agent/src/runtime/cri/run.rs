@@ -45,7 +45,8 @@ impl Inspection {
 
     fn exit(&self) -> Exit {
         match (self.status.reason.as_str(), self.status.exit_code) {
-            // With cgroup v1, a container may survive the OOM kill of one of its processes, and succeed.
+            // Report an OOM kill only if the container has failed. With cgroup v1, a container may survive the OOM kill
+            // of one of its processes, and succeed.
             ("OOMKilled", code) if code != 0 => Exit::OutOfMemory,
             // The host has restarted.
             ("Unknown", _) => Exit::Unknown,
@@ -129,7 +130,8 @@ impl CriRun {
 
 /// Waits for the exit of a container. `was_killed` says whether the kernel has killed it for memory.
 async fn wait(client: &Client, id: &str, mut watch: ExitWatch, was_killed: impl Fn() -> bool) -> Exit {
-    // This stays `None` if the runtime reports the end first, or the process cannot be watched.
+    // The result of `was_killed` at the moment when the process ended. It stays `None` if the runtime reports the end
+    // first, or the process cannot be watched.
     let mut is_out_of_memory = None;
     loop {
         match Inspection::take(client, id, false).await {

@@ -66,7 +66,7 @@ struct ReadySandbox {
     pid: Option<Pid>,
 }
 
-/// How far [`CriSandbox::end`] goes.
+/// Whether [`CriSandbox::end`] only stops the sandboxes, or also removes them.
 #[derive(Debug, Clone, Copy)]
 enum Teardown {
     Stop,

@@ -42,7 +42,8 @@ pub(crate) async fn exec(client: &Client, id: &str, command: Exec<'_>, streams: 
         ExecRequest { container_id: id.to_owned(), cmd: command.arguments.to_vec(), tty, stdin, stdout, stderr };
     let url = client.runtime().exec(request).await.map_err(|status| to_error(&status))?.into_inner().url;
 
-    // Without a terminal the connection is kept, because the command would block on output that is not read.
+    // Disconnect after the client has left only with a terminal. Without one the connection is kept, because the
+    // command would block on output that is not read.
     let leave = if tty { streams.client_left().then(|()| sleep(LEAVE_DELAY)).boxed() } else { pending().boxed() };
     carry(&url, wanted, streams, leave).await
 }
@@ -55,7 +56,8 @@ pub(crate) async fn attach(client: &Client, id: &str, container: &Container, str
     let request = AttachRequest { container_id: id.to_owned(), stdin, tty, stdout, stderr };
     let url = client.runtime().attach(request).await.map_err(|status| to_error(&status))?.into_inner().url;
 
-    // After the last input the runtime ends the connection itself, at once or with the container.
+    // Disconnect when the client leaves only if it has no input. With an input, the runtime ends the connection itself
+    // after the last input, at once or when the container ends.
     let leave = if stdin { pending().boxed() } else { streams.client_left().boxed() };
     carry(&url, wanted, streams, leave).await.map(drop)
 }
@@ -124,7 +126,7 @@ async fn connect(url: &str) -> io::Result<reqwest::Upgraded> {
         io::Error::other(format!("cannot connect to the streams of the container runtime: {}", error.without_url()))
     };
 
-    // By default, a connection would end when its command has not read its input for 30 s.
+    // Disable the TCP user timeout, which would end the connection when the command has not read its input for 30 s.
     let client = reqwest::Client::builder().no_proxy().http1_only().tcp_user_timeout(None).build().map_err(failed)?;
     let request = client.post(url).header(CONNECTION, "Upgrade").header(UPGRADE, spdy::SPDY);
     let response = request.header(spdy::PROTOCOL_HEADER, spdy::COMMANDS_V4).send().await.map_err(failed)?;
@@ -137,8 +139,8 @@ async fn connect(url: &str) -> io::Result<reqwest::Upgraded> {
     response.upgrade().await.map_err(failed)
 }
 
-/// Reads the exit code from a `metav1.Status`. If there is none, fails with the status' message, without the prefixes
-/// that the Status for the client adds again.
+/// Reads the exit code from a `metav1.Status`. If there is none, fails with the status' message. Its standard prefixes
+/// are removed, because the Status that the agent sends to its client adds them again.
 fn read_status(status: &Value) -> io::Result<Exit> {
     if status["status"] == "Success" {
         return Ok(Exit::Code(0));

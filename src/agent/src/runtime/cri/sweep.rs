@@ -14,7 +14,8 @@ use crate::runtime::cri::client::Client;
 use crate::runtime::cri::config::{self, AGENT_LABEL, NodeSettings};
 use crate::runtime::cri::{Node, SANDBOX_STARTS_MAX, containerd};
 
-/// The time after the agent's start by which the calls of its previous run have had all their effects.
+/// By this time after the agent's start, the container runtime is assumed to have finished all calls that the previous
+/// agent process made.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
 /// Removes the remains of all pods except those with `known` uids. Only those pods may start meanwhile.
@@ -22,7 +23,8 @@ pub(super) async fn remove_others(node: &Node, known: &BTreeSet<String>) -> Resu
     let NodeSettings { data_dir, cgroups, .. } = &node.settings;
     remove_sandboxes(&node.client, data_dir, known).await?;
 
-    // No sandbox may be under creation for this step, because a new sandbox has its network before it is listed.
+    // Take all permits, so that no sandbox is being created during this step. A new sandbox has its network before it
+    // is listed, and that network would be removed as unused.
     if node.opened.elapsed() > SETTLED_AFTER
         && let Ok(_no_starts) = node.sandbox_starts.try_acquire_many(SANDBOX_STARTS_MAX.into())
     {
@@ -70,8 +72,8 @@ pub(super) async fn remove_sandboxes(
 /// Removes the shims, addresses and network namespaces that containerd has no record of, because it was killed while it
 /// created them.
 async fn remove_unrecorded(client: &Client, data_dir: &Path) -> Result<(), Status> {
-    // A sandbox or container is listed before its shim runs. So the shims are looked for first, and the lists read
-    // afterwards.
+    // Find the shims before reading the lists. A sandbox or container is listed before its shim runs, so a shim that is
+    // missing from the later lists is certainly a leftover.
     let shims = containerd::find_shims(data_dir);
     let containers: BTreeSet<_> = client.containers(None).await?.into_iter().map(|container| container.id).collect();
     let ids: BTreeSet<_> = client.sandboxes(None).await?.into_iter().map(|sandbox| sandbox.id).collect();

@@ -151,7 +151,7 @@ async fn deliver(from: Option<impl AsyncRead + Unpin>, to: Option<Output>, runni
         buffer.clear();
     }
 
-    // All that the command has written is in the pipe by now.
+    // The command has exited, so all its output is in the pipe by now. Deliver that rest.
     let _kept_open = timeout(DRAIN_TIMEOUT, from.take(PIPE_BYTES_MAX as u64).read_to_end(&mut buffer)).await;
     let _client_left = to.write_all(&buffer).await;
 }

@@ -127,8 +127,8 @@ pub(super) fn link_mounts(mounts: &[Mount], root: &Path, pod: &Path) -> Result<(
             if target == *host_path {
                 continue;
             }
-            // The link is from before the data directory moved, or from an earlier pod. A working link in a volume that
-            // outlives the pod stays, because it may belong to another program.
+            // The link has another target, from before the data directory moved or from an earlier pod, so remove it.
+            // But keep a working link in a volume that outlives the pod, because it may belong to another program.
             let is_own = || parent.canonicalize().is_ok_and(|parent| parent.starts_with(pod));
             if !link.exists() || (is_own() && !target.starts_with(pod)) {
                 std::fs::remove_file(&link).map_err(failed)?;

@@ -115,7 +115,7 @@ impl Runtime for ProcessRuntime {
     }
 
     fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, Usage>>> {
-        // Reading the state of all processes would delay other tasks.
+        // Use a blocking thread, because reading the state of all processes would delay other tasks.
         tokio::task::spawn_blocking(move || table::usage(&running)).map(Result::ok).boxed()
     }
 }

@@ -132,8 +132,8 @@ async fn copy(
         }
     }
 
-    // Drain the pipes without waiting for clients. They are read directly, because the event loop may not know of the
-    // last output yet.
+    // Drain the pipes without waiting for clients. Read them with the plain system call, because Tokio may not have
+    // noticed yet that the last output has made them readable.
     for (stream, pipe) in pipes {
         for _ in 0..PIPE_BYTES_MAX / PART_BYTES {
             let Ok(count @ 1..) = rustix::io::read(pipe, &mut buffer[..]) else { break };

@@ -86,7 +86,8 @@ fn reachable(own: &[IpAddr], others: &[IpAddr]) -> Vec<IpAddr> {
 
     let candidates = own.iter().flat_map(|address| match address {
         IpAddr::V4(any) if any.is_unspecified() => vec![v4],
-        // Such a socket usually accepts both families, and the host may have no IPv6.
+        // A socket on `::` usually accepts both families, and the host may have no IPv6, so try both loopback
+        // addresses.
         IpAddr::V6(any) if any.is_unspecified() => vec![v4, v6],
         one => vec![*one],
     });
@@ -132,7 +133,7 @@ mod tests {
     #[test]
     fn listening_sockets_are_read() {
         let found = |address: &str| find_listener(address, "0A").map(|(inode, address)| (inode, address.to_string()));
-        // Numbers of a little-endian host.
+        // The addresses below are in the byte order of a little-endian host.
         if cfg!(target_endian = "little") {
             assert_eq!(found("0100007F:1F90"), Some((4711, "127.0.0.1:8080".to_owned())));
             assert_eq!(found("00000000000000000000000001000000:0050"), Some((4711, "[::1]:80".to_owned())));

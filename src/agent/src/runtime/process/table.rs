@@ -53,7 +53,7 @@ impl ProcessTable {
         &self,
         containers: impl IntoIterator<Item = FirstProcess>,
     ) -> Vec<(i32, Process, FirstProcess)> {
-        // The pid may belong to another process by now.
+        // Compare the start time too, because the pid may belong to another process by now.
         let is_first = |(pid, started): &FirstProcess| self.0.get(pid).is_some_and(|it| it.started == *started);
         let groups: HashMap<i32, FirstProcess> =
             containers.into_iter().filter(is_first).map(|first| (first.0, first)).collect();
@@ -140,7 +140,8 @@ fn read(pid: i32) -> Option<Process> {
 mod tests {
     use super::*;
 
-    /// Processes belong to a container by their group or by a parent. Others do not, and a loop of parents ends.
+    /// A process belongs to a container by its own process group or by that of an ancestor. Other processes belong to
+    /// none, and the search ends even if the parents form a cycle.
     #[test]
     fn processes_are_assigned_to_containers() {
         let process = |parent, group| Process { parent, group, ticks: 1, started: 5 };

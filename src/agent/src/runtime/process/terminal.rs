@@ -28,7 +28,7 @@ impl Terminal {
         fcntl_setfl(&user, fcntl_getfl(&user)? | OFlags::NONBLOCK)?;
         let control = File::from(user);
 
-        // For the event loop a terminal is like a pipe.
+        // Use Tokio's pipe types, because for non-blocking reads and writes a terminal behaves like a pipe.
         let input = pipe::Sender::from_file_unchecked(control.try_clone()?)?;
         let output = pipe::Receiver::from_file_unchecked(control.try_clone()?)?;
         Ok((Self { input, output, control }, processes))

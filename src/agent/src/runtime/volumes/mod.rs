@@ -52,7 +52,7 @@ pub(crate) trait VolumeLayout: Debug + Send + Sync {
     /// Returns the names of the volumes that the containers can reach. `None` means all volumes of the Pod.
     fn list_reachable_volumes<'a>(&self, pod: &'a Pod) -> Option<BTreeSet<&'a str>>;
 
-    /// Returns the permission bits for the new, empty directory of a claim.
+    /// Returns the permission bits for the new, empty directory of a PersistentVolumeClaim.
     fn claim_directory_mode(&self) -> u32;
 
     /// Prepares the data of a claim, found at `path`, for the pod. Returns the path that its containers get.

@@ -134,7 +134,8 @@ pub(super) fn bind_with(source: &Path, target: &Path, flags: MountFlags) -> io::
         rustix::mount::mount_bind_recursive(source, target)?;
     }
 
-    // A remount would clear the restrictions that it does not name. `statvfs` has them in the same bits.
+    // Pass the source's own restrictions too, because a remount clears those that it does not name. `statvfs` reports
+    // them in the same bits as the mount flags.
     let restrictions = MountFlags::RDONLY | MountFlags::NOEXEC | MountFlags::NOSUID | MountFlags::NODEV;
     let own = MountFlags::from_bits_truncate(fs::statvfs(source)?.f_flag.bits() as u32) & restrictions;
     Ok(rustix::mount::mount_remount(target, MountFlags::BIND | flags | own, "")?)

@@ -28,7 +28,7 @@ use crate::pod::references::{Claimed, References};
 use crate::pod::{Container, Pod, Resources, VolumeDevice};
 use crate::runtime::{Environment, Mount, VolumePaths, inside};
 
-/// Besides being a [`VolumeLayout`], it performs the steps that exist only where volumes are mounted.
+/// The [`VolumeLayout`] for real containers. It also performs the steps that exist only where volumes are mounted.
 #[derive(Debug)]
 pub(crate) struct Mounter;
 
@@ -37,7 +37,8 @@ impl VolumeLayout for Mounter {
         Some(self)
     }
 
-    /// Helm charts often declare a volume always and mount it only under a condition, so unused volumes are common.
+    /// Returns only the volumes that a container uses. Unused volumes are common, because Helm charts often declare a
+    /// volume always and mount it only under a condition.
     fn list_reachable_volumes<'a>(&self, pod: &'a Pod) -> Option<BTreeSet<&'a str>> {
         Some(pod.spec.list_used_volumes())
     }
@@ -114,8 +115,9 @@ impl VolumeLayout for Mounter {
         (ignored, "they belong to the file system, so set them where the host mounts it")
     }
 
-    /// A container can replace a directory by a link to the files of the host while the program walks the tree. So the
-    /// program gets a read-only mount that follows no symbolic links.
+    /// Gives the program that will read the directory, such as a backup tool, a read-only mount that follows no
+    /// symbolic links. Otherwise a container could replace a directory by a link to the files of the host while the
+    /// program walks the tree.
     fn open_for_reading(&self, directory: &Path, view: &Path) -> io::Result<PathBuf> {
         durable::private_directory(view)?;
         rustix::mount::mount_bind(directory, view)?;

@@ -37,7 +37,8 @@ impl Mounter {
             let Some(target) = locate(pod, volume, references) else { continue };
             let link = pod_directory.join(LINKS).join(&volume.name);
 
-            // The server of a remote volume may be down, and every access to its files would then block.
+            // Look a remote volume up in the mount table only: its server may be down, and every access to its files
+            // would then block.
             let is_shown = match find_source(volume, references) {
                 Some(_) => mounts::is_listed(&target).unwrap_or(false),
                 None => is_same_directory(source, &target),
@@ -72,7 +73,7 @@ fn locate(pod: &Pod, volume: &Volume, references: &References) -> Option<PathBuf
         return Some(path);
     }
 
-    // A CSI driver would mount an inline volume of the same name at this path.
+    // Return no path if the Pod has an inline CSI volume of the same name, which its driver would mount at this path.
     let is_of_driver = pod.spec.volumes.iter().any(|other| other.csi.is_some() && other.name == name);
     (!is_of_driver).then(|| path.join("mount"))
 }
@@ -99,10 +100,12 @@ fn is_same_directory(source: &Path, target: &Path) -> bool {
 }
 
 fn show(source: &Path, target: &Path, link: &Path) -> io::Result<()> {
-    // The directory of the volume may have been replaced, or the host may have restarted.
+    // Remove an earlier mount and its link first: the directory of the volume may have been replaced, or the host may
+    // have restarted.
     hide(link)?;
 
-    // This fails once the directory of the pod is gone, so that no mount outlives it.
+    // Creating the links' directory fails once the directory of the pod is gone. That is intended, so that no mount
+    // outlives the pod.
     let links = link.parent().unwrap_or(link);
     if !links.is_dir() {
         fs::create_dir(links)?;
@@ -112,7 +115,7 @@ fn show(source: &Path, target: &Path, link: &Path) -> io::Result<()> {
     let mount = || {
         DirBuilder::new().recursive(true).mode(0o750).create(target)?;
         mount_bind(source, target)?;
-        // Otherwise what is mounted in the volume later would appear here too.
+        // Make the mount private. Otherwise what is mounted in the volume later would appear here too.
         Ok(mount_change(target, MountPropagationFlags::PRIVATE)?)
     };
 

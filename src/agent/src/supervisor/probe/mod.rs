@@ -46,7 +46,8 @@ pub(super) async fn run(
 ) -> Unhealthy {
     let RunningContainer { state, slot, container, .. } = running;
 
-    // After a restart of the agent, commands would fail until the control plane has sent their environment.
+    // Wait until the container's configuration can be resolved. After a restart of the agent, the commands of probes
+    // would fail until the control plane has sent their environment.
     let mut assignment = state.assignment.clone();
     assignment.mark_unchanged();
     while running.config().is_err() {
@@ -94,7 +95,7 @@ pub(super) async fn follow_readiness(running: &RunningContainer) {
     let Some(probe) = &running.container.readiness_probe else { return pending().await };
 
     let mut prober = Prober::new("Readiness", probe, running, Instant::now());
-    // The container has had its initial delay and its time to warm up.
+    // Skip the initial delay and the warm-up, which the container has had already.
     let now = prober.begun;
     prober.due = now;
     prober.begun = now.checked_sub(running.state.profile().warm_up).unwrap_or(now);

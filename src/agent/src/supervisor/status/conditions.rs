@@ -64,7 +64,7 @@ pub(super) fn list(pod: &Pod, seen: &Observation, phase: &str, reported: &Report
         add("AllContainersRestarting", false, "", String::new());
     }
 
-    // The agent sets this too, because no scheduler has seen a Pod that was created with a `nodeName`.
+    // The agent sets `PodScheduled` too, because no scheduler has seen a Pod that was created with a `nodeName`.
     add("PodScheduled", true, "", String::new());
 
     let generation = seen.has_sandbox.then_some(pod.metadata.generation);

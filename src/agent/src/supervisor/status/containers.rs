@@ -69,7 +69,7 @@ pub(super) fn add_statuses(status: &mut Value, pod: &Pod, seen: &Observation, ph
 /// Adds the resources and the mounts that the container has got.
 fn add_specification(status: &mut Value, container: &Container, record: &ContainerRecord, seen: &Observation) {
     let sizing = if record.is_running() { record.sizing.as_ref() } else { None };
-    // The API lets only those containers be resized that have this field.
+    // Always set `resources`, because the API lets only those containers be resized whose status has this field.
     status["resources"] = json!(sizing.map_or(&container.resources, |sizing| &sizing.own));
     if !container.resources.requests.is_empty() {
         status["allocatedResources"] = json!(container.resources.requests);

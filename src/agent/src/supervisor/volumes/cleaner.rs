@@ -1,4 +1,4 @@
-//! Runs a *cleaner* Pod, which the control plane creates to delete the data of a released claim.
+//! Runs a *cleaner* Pod, which the control plane creates to delete the data of a released PersistentVolumeClaim.
 //!
 //! That Pod names no image, and the node may reach no registry. So the agent deletes the directory itself, and the
 //! container ends as if it had done so.

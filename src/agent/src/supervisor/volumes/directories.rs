@@ -129,7 +129,8 @@ impl Directories {
             Err(error) => error,
         };
 
-        // A conflict means that the volume is gone, so nothing else would delete the filled tree.
+        // Delete the filled tree after a 409. That status means that the volume is gone, so nothing else would delete
+        // the tree.
         if matches!(error, DirectoryError::ControlPlane(SessionError::Refused { status: 409, .. })) {
             delete_tree(waiting).await?;
         }
@@ -152,8 +153,9 @@ impl Directories {
         let waiting = self.root.join(NEW).join(&directory.name);
         let waiting_mark =
             fs::read_dir(&waiting).ok().and_then(|mut entries| entries.next()?.ok()?.file_name().into_string().ok());
-        // Nothing is created if another Pod of the claim has been faster. Nor is it if the control plane has recorded a
-        // directory but none waits in `.new`: that directory was lost, and an empty one must not replace it.
+        // Nothing is created if another Pod of the claim has created the directory meanwhile. Nor is it if the control
+        // plane has recorded a directory but none waits in `.new`: that directory was lost, and an empty one must not
+        // replace it.
         if !is_missing(&path) || waiting_mark.is_none() && directory.mark.is_some() {
             return Ok(None);
         }
@@ -227,7 +229,8 @@ impl Directories {
         let path = locate_persistent(&handle, &self.root).map_err(DirectoryError::UnclearPath)?;
         check_unambiguous(volume, &path, &self.root).map_err(DirectoryError::UnclearPath)?;
 
-        // Each volume has its own place, so that data which cannot be deleted does not hold up other volumes.
+        // Each volume has its own directory in `.deleted`, so that data which cannot be deleted does not hold up other
+        // volumes.
         let deleted = self.root.join(DELETED).join(&handle);
         if let Some(pod) = find_user(&handle) {
             return Err(DirectoryError::InUse(pod));

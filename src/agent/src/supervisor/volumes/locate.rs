@@ -1,4 +1,5 @@
-//! Finds the data of volumes that outlive their pod: claims whose data is on this node, and `hostPath` volumes.
+//! Finds the data of volumes that outlive their pod: PersistentVolumeClaims whose data is on this node, and `hostPath`
+//! volumes.
 //!
 //! The data of a claim is never created here. An application that started with an empty directory in place of lost data
 //! could spread the loss to its other replicas.

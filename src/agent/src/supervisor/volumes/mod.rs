@@ -4,7 +4,7 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | [`locate`] | finds the data of claims and of `hostPath` volumes |
+//! | [`locate`] | finds the data of PersistentVolumeClaims (*claims*) and of `hostPath` volumes |
 //! | [`content`] | collects the files of ConfigMaps, Secrets, tokens and the downward API |
 //! | [`remote`], [`nfs`] | mount the volumes of CSI drivers and NFS servers |
 //! | [`directories`] | creates and deletes the directories that the agent provisions for claims |
@@ -221,7 +221,8 @@ impl Volumes {
     }
 }
 
-/// Returns the volumes that have to be set up. A cleaner Pod needs its volume although no container mounts it.
+/// Returns the volumes that have to be set up. A cleaner Pod, which deletes the directory of a released claim, needs
+/// its volume although no container mounts it.
 fn list_needed<'a>(pod: &'a Pod, layout: &dyn VolumeLayout) -> impl Iterator<Item = &'a Volume> + use<'a> {
     let reachable = if cleaned_volume(pod).is_some() { None } else { layout.list_reachable_volumes(pod) };
     pod.spec.volumes.iter().filter(move |volume| reachable.as_ref().is_none_or(|names| names.contains(&*volume.name)))

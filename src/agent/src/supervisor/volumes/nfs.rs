@@ -26,7 +26,8 @@ pub(super) async fn mount(server: &str, path: &str, options: &[String], target: 
     mounts::create_directory(target).await.map_err(failed)?;
 
     let mut command = Command::new(program);
-    // With `bg`, the program would succeed without a mount, and the Pod would write to the node's disk.
+    // Replace the option `bg` by `fg`. With `bg`, the program would succeed without a mount, and the Pod would write to
+    // the node's disk.
     let options = options.iter().map(String::as_str).filter(|option| *option != "bg").chain(["fg"]);
     command.arg(&source).arg(target).args(["-o", &Vec::from_iter(options).join(",")]);
 

@@ -1,4 +1,5 @@
-//! [`Inventory`]: reports the directories of this node to the control plane whenever the two may disagree.
+//! [`Inventory`]: reports the volume directories of this node to the control plane whenever the control plane's view of
+//! them may be wrong.
 //!
 //! An *orphan* is a directory that belongs to no volume. Orphans arise when a control plane is restored, because it
 //! does not know the volumes that are newer than its backup. The *handle* of a volume is the name of its directory.
@@ -59,8 +60,8 @@ impl Inventory {
 
         let handles = match list_directories(root) {
             Ok(handles) => handles,
-            // The root is missing. But the epoch is known, so a Pod uses a volume of this node: the node has lost its
-            // disk.
+            // The directory of all volumes is missing. But the epoch is known, so a Pod uses a volume of this node: the
+            // node has lost its disk. Report that it has no directories.
             Err(error) if error.kind() == io::ErrorKind::NotFound && epoch.is_some() => BTreeSet::new(),
             Err(_) => return,
         };
@@ -105,7 +106,8 @@ fn list_directories(root: &Path) -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for entry in std::fs::read_dir(root)? {
         let Ok(name) = entry?.file_name().into_string() else { continue };
-        // `lost+found` is no volume, and a link may lead to a volume on another disk.
+        // Skip `lost+found`, which is no volume. Follow symbolic links, because one may lead to a volume on another
+        // disk.
         if name != "lost+found" && locate_persistent(&name, root).is_ok_and(|path| path.is_dir()) {
             names.insert(name);
         }

@@ -1,5 +1,5 @@
-//! Deletes the retained data of deleted claims early when their disk is short of space. Otherwise Pods would be evicted
-//! because of that data, and a replica on the same disk would refuse writes.
+//! Deletes the retained data of deleted PersistentVolumeClaims early when their disk is short of space. Otherwise Pods
+//! would be evicted because of that data, and a control plane replica on the same disk would refuse writes.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;

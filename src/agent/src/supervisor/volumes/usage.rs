@@ -1,4 +1,5 @@
-//! Measures the directories of claims, shows their size on the claims, and warns before they fill the disk.
+//! Measures the directories of PersistentVolumeClaims, has the control plane show their size on the claims, and warns
+//! before they fill the disk.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -154,8 +155,8 @@ async fn report(session: &Session, state: &PodState, volume: String, usage: Disk
     }
 }
 
-/// Returns the reasons and messages of the warnings. The messages have no figures, so that a repeated Event is counted
-/// instead of added.
+/// Returns the reasons and messages of the warnings. The messages contain no measured sizes, so that a repeated warning
+/// raises the count of its Event instead of adding a new Event.
 fn list_warnings(claim: &MeasuredClaim, bytes: u64, disk: Figures) -> Vec<(&'static str, String)> {
     let MeasuredClaim { name, capacity_bytes } = claim;
     let over = format!("the files of claim \"{name}\" exceed its size, which is no limit: expand it, or delete files");

@@ -45,7 +45,7 @@ pub(super) fn run(module: &str) {
     };
 
     let mut boot = script("boot-host");
-    // The host has this binary under the name `quiltd`.
+    // Pass this test binary to the script, which installs it on the test host under the name `quiltd`.
     boot.arg("node-a").arg(root).arg(current_exe().expect("a path"));
     // The script gets its own process group, so that a signal to the test's group does not keep it from cleaning up.
     let mut host = boot.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn().expect("bash");

@@ -57,7 +57,7 @@ async fn a_running_container_is_reported(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// If a placement gets a new Pod, the new Pod starts after the old one has stopped.
+/// If a placement (the binding of a Pod to the node) gets a new Pod, the new Pod starts after the old one has stopped.
 async fn a_new_pod_waits_for_the_old_one_to_stop(plane: &Plane) {
     let agent = plane.start_agent();
     plane.place("p", "Always", &["/bin/sh", "-c", "echo old; sleep 1000; exit"]);

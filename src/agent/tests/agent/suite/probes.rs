@@ -339,7 +339,7 @@ async fn wait_for_event(plane: &Plane, message: &str) {
 /// The Event of a failed probe has the output of the probe's command. A command that is too slow is killed.
 async fn failed_commands_are_events(plane: &Plane) {
     let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.agent_options() });
-    // No other process of the machine has this argument.
+    // Put the test's process id in the argument of `sleep`, so that no other process of the machine has that argument.
     let seconds = format!("1000.{}", std::process::id());
     let probe = |command: Value, limit: u8| json!({"exec": {"command": command}, "initialDelaySeconds": 1, "periodSeconds": 1000, "timeoutSeconds": limit});
     let probes = json!({
@@ -392,7 +392,8 @@ async fn grpc_probes_ask_for_their_service(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// Only the Pod's own address has a server. The server is process 1 of its container, so it ignores SIGTERM.
+/// Probes connect to the Pod's own address, the only one with an HTTP server. The server is process 1 of its container,
+/// so it ignores SIGTERM and is killed when the Pod is deleted.
 async fn probes_reach_the_address_of_the_pod(plane: &Plane) {
     let agent = plane.start_agent();
     let main = json!({"name": "main", "command": ["httpd", "-f", "-p", "80", "-h", "/bin"],

@@ -32,7 +32,8 @@ async fn a_container_restarts_while_the_control_plane_is_down(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// The end of the deleted Pod does not affect another Pod.
+/// The container of a deleted Pod exits while the agent is stopped. The next agent cannot reach the control plane, but
+/// still removes that Pod without restarting it, and leaves another Pod running.
 async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &Plane) {
     let [signals, go] = ["signals", "go"].map(|name| plane.directory.path().join(name));
     let script = format!(

@@ -51,7 +51,7 @@ impl WebSocketClient {
     async fn open(plane: &FakeControlPlane, tail: &str, arguments: &[&str]) -> Self {
         let answer = request_upgrade(plane, tail, arguments).await;
         assert_eq!(answer.status(), 101);
-        // The key and this answer to it are the example of RFC 6455.
+        // The request's `sec-websocket-key` and this answer to it are the example of RFC 6455.
         assert_eq!(answer.headers()["sec-websocket-accept"], "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
         assert_eq!(answer.headers()["sec-websocket-protocol"], "v5.channel.k8s.io");
 
@@ -157,7 +157,8 @@ async fn a_command_has_a_terminal(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// The command reads only after its client has left, and writes more than a pipe holds before it is done.
+/// A command keeps running after its client has disconnected. Only then does it write more output than a pipe holds,
+/// and read the input that the client has sent.
 async fn a_command_outlives_its_client(plane: &Plane) {
     let agent = plane.start_agent_with_pod().await;
     let left = plane.directory.path().join("left");
@@ -206,7 +207,7 @@ async fn attached_clients_lose_nothing(plane: &Plane) {
 /// A command ends with its container, and also when its terminal is hung up. CRI cannot hang up a terminal.
 async fn commands_end_with_their_terminal_and_container(plane: &Plane) {
     let agent = plane.start_agent_with_pod().await;
-    // No other process of the machine has this argument.
+    // Put the test's process id in the script, so that no other process of the machine has the script as an argument.
     let script = format!("sleep 1000; exit {}", std::process::id());
     let tails = if plane.isolates() { &[EXEC_WITH_PIPES][..] } else { &[EXEC_WITH_TERMINAL, EXEC_WITH_PIPES] };
 

@@ -24,8 +24,8 @@ impl Agent {
         let run = run.inspect_err(|error| tracing::error!(%error, "the agent has ended"));
 
         let task = if has_containers {
-            // With a Tokio runtime of its own, all the agent's tasks end with the agent, as they do when its process
-            // exits. The next agent needs the ports that they hold.
+            // Give the agent its own Tokio runtime, so that all its tasks end with it, as they do when its process
+            // exits. The next agent needs the ports that those tasks listen on.
             tokio::task::spawn_blocking(|| tokio::runtime::Runtime::new().expect("threads").block_on(run))
         } else {
             tokio::spawn(run)

@@ -1,5 +1,7 @@
 //! [`FakeControlPlane`] serves the agent's routes from several replicas that share one state. A test places Pods on it,
 //! waits for the agent's reports, and gets clients for the agent's kubelet endpoint from it.
+//!
+//! A *placement* binds a Pod to the agent's node. The agent sends a *report* of the Pod's status for each placement.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};

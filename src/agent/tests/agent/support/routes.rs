@@ -222,8 +222,8 @@ async fn read_objects(
     json_answer(200, &json!({"objects": ids.map(found).collect::<Vec<_>>()}))
 }
 
-/// Records the report of a placement. A terminating placement is removed once its Pod is reported to have
-/// ended.
+/// Records the agent's status report for a placement (the binding of a Pod to the node). A terminating placement is
+/// removed once its Pod is reported to have ended.
 fn record_report(placement: &str, report: Value, state: &mut State) -> Option<Response<Full<Bytes>>> {
     let Some(entry) = state.assignments.get(placement) else {
         return refuse(404, "NOT_FOUND");

@@ -1,5 +1,7 @@
 //! The data of the fake control plane: the Pods that it has placed, the requests that it has received, and the settings
 //! with which a test changes its behaviour.
+//!
+//! A *placement* binds a Pod to the agent's node. The agent sends a *report* of the Pod's status for each placement.
 
 use std::collections::BTreeMap;
 

@@ -67,7 +67,8 @@ impl Kernel {
         }
     }
 
-    /// Expires the sets that the agent refreshes, as happens once it sends no sign of life.
+    /// Empties the sets that the agent keeps refreshing, as the kernel does when the agent is down and their elements
+    /// expire.
     pub(super) fn expire(&mut self) {
         for name in ["serving", "running"] {
             self.sets.get_mut(name).expect(name).clear();

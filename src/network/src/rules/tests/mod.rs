@@ -366,7 +366,7 @@ fn others_serve_the_api_and_dns_while_the_agent_is_away() {
         ("veth1", LOCAL_PODS[1], "tcp", dns, to("10.42.1.1:1053", false)),
         ("", "10.42.0.1", "tcp", api, to("10.0.0.9:8080", true)),
         ("", "10.42.0.1", "udp", dns, to("10.42.1.1:1053", false)),
-        // Policies hold as before.
+        // The Pods' network policies still apply while the agent is down.
         ("veth1", LOCAL_PODS[0], "udp", dns, Outcome::Dropped),
         ("veth1", LOCAL_PODS[1], "tcp", api, Outcome::Dropped),
         ("veth1", LOCAL_PODS[0], "tcp", "10.0.0.9:8080", Outcome::Dropped),

@@ -12,7 +12,8 @@ use tracing::warn;
 use super::Cgroups;
 use crate::runtime::statistics::Counter;
 
-/// An OOM event does not name its container, so it counts only for a container that ends this soon after its start.
+/// An OOM event of a pod does not say which container was killed, so it is attributed only to a container that ends
+/// this soon after its start.
 const EVENTS_COUNT_FOR: Duration = Duration::from_secs(30);
 
 /// Watches the cgroup of a pod, because the runtime removes the cgroup of a container as soon as the container ends.
@@ -80,7 +81,8 @@ mod tests {
 
     #[test]
     fn the_pod_answers_for_a_container_whose_cgroup_is_gone() -> io::Result<()> {
-        // The container's counter, whether the pod has had a kill, whether its cgroup stays, and the answer.
+        // Each case has the container's number of OOM kills (`None` if its cgroup is gone), whether the pod has had a
+        // kill, whether the pod's cgroup still exists, and the expected result.
         let cases = [
             (Some(1), false, true, true),
             (Some(0), true, true, false),

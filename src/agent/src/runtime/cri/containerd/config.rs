@@ -99,7 +99,8 @@ pub(super) fn containerd(paths: &Paths, facts: &HostFacts) -> String {
         )
     };
 
-    // NVIDIA's device plugin only names the GPUs of a container, and this wrapper of runc adds them.
+    // Offer NVIDIA's wrapper of runc as a runtime, if it is installed. NVIDIA's device plugin only names the GPUs of a
+    // container, and this wrapper adds them to the container.
     let nvidia = find_program("nvidia-container-runtime").map(|program| ("nvidia", Some(program)));
     let runtimes: String = [("runc", None)].into_iter().chain(nvidia).map(describe).collect();
 

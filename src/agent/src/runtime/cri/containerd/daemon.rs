@@ -176,7 +176,7 @@ fn failure(paths: &Paths, problem: &str) -> AgentError {
 pub(super) fn rotate_log(paths: &Paths) {
     let log = paths.log();
     if log.metadata().is_ok_and(|file| file.len() > LOG_BYTES_MAX) {
-        // A full disk must not keep the log from being emptied.
+        // Truncate the log even if the copy fails, because a full disk must not keep the log from being emptied.
         let copied = std::fs::copy(&log, log.with_added_extension("1"));
         if let Err(error) = File::create(&log).and(copied) {
             warn!(%error, "cannot rotate the log of containerd");
@@ -231,7 +231,8 @@ pub(super) fn find_shims(paths: &Paths) -> Vec<Shim> {
         words.clone().find(|word| *word == socket.as_os_str().as_bytes())?;
         let id = String::from_utf8_lossy(words.skip_while(|word| *word != b"-id").nth(1)?).into_owned();
 
-        // In another mount namespace, the same socket path belongs to another agent.
+        // Check that the shim sees the same run directory. In another mount namespace, the same socket path belongs to
+        // another agent.
         let theirs = std::fs::metadata(format!("{}/root{}", process.path().display(), paths.run.display())).ok();
         theirs.filter(|theirs| (theirs.dev(), theirs.ino()) == (run.dev(), run.ino()))?;
         Some(Shim { id, process: Daemon::open(process.file_name().to_string_lossy().parse().ok()).ok()? })

@@ -52,8 +52,8 @@ fn check_privileges() -> Option<Missing> {
     } else if rustix::fs::access(&hierarchy, Access::WRITE_OK).is_err() {
         ("/sys/fs/cgroup is read-only", "run it on a host, or in a privileged container")
     } else if !read("cgroup.type").is_empty() && !read("cgroup.procs").is_empty() {
-        // Only the machine's real root cgroup has no type, and only it may have both processes and controllers for its
-        // children.
+        // Only the machine's real root cgroup has no `cgroup.type`, and only it may have both processes and controllers
+        // for its children. So this is the root cgroup of a container, whose processes have to move out of it.
         (
             "the root cgroup of this container has processes, so it cannot limit those of pods",
             "move them: mkdir /sys/fs/cgroup/init; xargs -n 1 < /sys/fs/cgroup/cgroup.procs > /sys/fs/cgroup/init/cgroup.procs",
@@ -74,7 +74,8 @@ fn has_capability(capability: CapabilitySet) -> bool {
     rustix::thread::capabilities(None).is_ok_and(|sets| sets.effective.contains(capability))
 }
 
-/// Whether a process may be protected from the OOM killer. In a user namespace the capability does not count.
+/// Whether the agent may protect a process from the OOM killer. That needs `CAP_SYS_RESOURCE`, which has no such effect
+/// in a user namespace.
 pub(super) fn may_lower_oom_score() -> bool {
     has_capability(CapabilitySet::SYS_RESOURCE) && !is_in_user_namespace()
 }

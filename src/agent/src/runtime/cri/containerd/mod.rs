@@ -55,7 +55,8 @@ impl Containerd {
         };
 
         if options.containers.socket.is_none() && !paths.root().exists() {
-            // If the directory was deleted, a new containerd would not know the containers that still run.
+            // containerd's root directory is missing. If it was deleted, a new containerd would not know the containers
+            // that still run, so end them first.
             stop(&options.data_dir).await?;
         }
 

@@ -20,8 +20,8 @@ use tokio::time::{sleep, timeout};
 use crate::error::AgentError;
 use crate::runtime::cri::images::oci::{Image, Layer};
 
-/// The name of the registry, which never resolves. Its `hosts.toml` has the port, which changes with each start of the
-/// agent.
+/// The host name of the registry, which never resolves in DNS. containerd finds the loopback address and the port in
+/// the registry's `hosts.toml`. The port changes with each start of the agent.
 pub(crate) const REGISTRY: &str = "quilt.invalid";
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -123,8 +123,8 @@ fn find_unused<'a>(
             *used = now;
         }
 
-        // Pause images are kept by name: CRI does not list the containers of sandboxes, and containerd 1.6 does not pin
-        // their image.
+        // Recognize pause images by their name, and never remove them. They would look unused: CRI does not list the
+        // containers of sandboxes, and containerd 1.6 does not pin their image.
         let is_pause = |name: &str| name.contains("/pause:") || name.contains("/pause@");
         let is_kept = image.pinned || has_name(image, |name| is_pause(name) || imported.contains(name));
         if !is_kept && now >= *used + UNUSED_MIN {

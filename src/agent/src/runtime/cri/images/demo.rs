@@ -144,7 +144,7 @@ fn build_layer<'a>(
         copied.insert(program, name);
     }
 
-    // The linker's cache finds the libraries that are outside of the default directories.
+    // Copy the dynamic linker's cache too, by which the linker finds the libraries outside of the default directories.
     libraries.insert("etc/ld.so.cache".to_owned());
     for library in libraries.iter().filter(|library| Path::new("/").join(library).is_file()) {
         layer.add_file(library, 0o755, &std::fs::read(Path::new("/").join(library))?)?;

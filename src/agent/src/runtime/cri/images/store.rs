@@ -141,7 +141,8 @@ impl ImageStore {
 
         let mut command = Command::new(&ctr);
         command.arg("--address").arg(&self.socket).args(["--namespace", "k8s.io", "images", "import"]);
-        // With another snapshotter than overlayfs, the first container unpacks the image.
+        // Unpack now only for overlayfs. With another snapshotter, the image is unpacked when its first container
+        // starts.
         if !uses_overlays(&self.paths) {
             command.arg("--no-unpack");
         }

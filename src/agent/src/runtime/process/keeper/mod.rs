@@ -90,7 +90,8 @@ fn start(mut arguments: impl Iterator<Item = OsString>) -> io::Result<ExitCode> 
             Some(TERMINAL) => {
                 let program = next()?;
                 let name = next()?;
-                // The terminal shows the error to the user. The code is that of shells for programs that cannot be run.
+                // `become_program` returns only on failure. Show the error in the user's terminal, and exit with 126,
+                // as shells do for a program that cannot be run.
                 let error = terminal::become_program(program, &name, arguments);
                 let _closed = writeln!(io::stderr(), "{}: {error}", name.to_string_lossy());
                 return Ok(ExitCode::from(126));
@@ -120,7 +121,7 @@ fn keep(exit_file: &Path, mut command: Command, extras: Extras) -> io::Result<()
     } else {
         let stdin = extras.stdin.map_or_else(Stdio::null, Stdio::from);
         let mut child = command.stdin(stdin).stdout(Stdio::from(stdout)).process_group(0).spawn()?;
-        // Otherwise this process would keep the standard input open.
+        // Drop `command`, which would otherwise keep the container's standard input open in this process.
         drop(command);
         report_start(&child)?;
         child.wait()?

@@ -1,8 +1,8 @@
 //! The errors of backups, verifications, prunings, restores and clones.
 //!
-//! A *task* is one such operation. A restore or a clone *fills* a new directory for a claim. The text of a
-//! [`TaskError`] is what the user reads in the status of the task. Code decides by the variant, or by the [`Cause`] of
-//! a failed run of restic.
+//! A *task* is one such operation. A restore or a clone *fills* a new directory for a PersistentVolumeClaim. A
+//! *repository* is restic's store of backups in an object storage bucket. The text of a [`TaskError`] is what the user
+//! reads in the status of the task. Code decides by the variant, or by the [`Cause`] of a failed run of restic.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! [`Fills`]: *fills* new directories of claims with a clone of another directory, or with a restored backup.
+//! [`Fills`]: *fills* new directories of PersistentVolumeClaims with a clone of another directory, or with a restored
+//! backup.
 //!
 //! A directory is built in a scratch directory where no Pod finds it, and only if the disk has room. It becomes the
 //! directory of its volume once it is verified and synced to the disk.
@@ -257,7 +258,7 @@ fn classify_restore_error(error: ResticError) -> TaskError {
     if error.cause == Cause::Content { TaskError::DamagedBackup(error) } else { TaskError::Restic(error) }
 }
 
-/// Returns the disk space that the files of a backup take if their holes are filled.
+/// Returns the disk space that the files of a backup take if the holes of sparse files are written as zeros.
 async fn measure_backup(restic: &Restic, id: &str) -> Result<u64, ResticError> {
     let sizes = restic.query(&["stats", "--no-lock", "--json", "--mode=restore-size", id]).await?;
     let bytes = sizes["total_size"].as_u64().unwrap_or(0);

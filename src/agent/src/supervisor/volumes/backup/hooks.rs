@@ -1,7 +1,8 @@
-//! Runs commands in the Pods of a claim before and after its backup, for example to pause and resume a database.
+//! Runs commands in the Pods of a PersistentVolumeClaim before and after its backup, for example to pause and resume a
+//! database.
 //!
-//! The commands are annotations of the Pod and not of the claim. A user who may change a claim need not have the right
-//! to run programs in its Pods.
+//! The commands are annotations of the Pod and not of the claim, because a user who may change a claim need not have
+//! the right to run programs in its Pods.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ const CONTAINER: &str = "volumes.quilt.sh/backup-container";
 const TIMEOUT: &str = "volumes.quilt.sh/backup-command-timeout";
 const PAUSE_LIMIT: &str = "volumes.quilt.sh/backup-pause-limit";
 const DEFAULT_PAUSE_LIMIT: Duration = Duration::from_secs(900);
-/// How long a paused application waits for a bucket that fails or hangs.
+/// How long a paused application waits for the backup's object storage bucket while that fails or hangs.
 const STALL_LIMIT: Duration = Duration::from_secs(30);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The file, below the directory of all volumes, with the uids of the Pods whose command after a backup has yet to run.

@@ -1,5 +1,6 @@
-//! Backups of the directories of claims, with the host's restic. The control plane says which *tasks* are due: to take
-//! a backup, or to verify or prune a repository. The node does one task at a time.
+//! Backups of the directories of PersistentVolumeClaims, with the host's restic. The control plane says which *tasks*
+//! are due: to take a backup, or to verify or prune a *repository*, which is restic's store of a claim's backups in an
+//! object storage bucket. The node does one task at a time.
 //!
 //! ```text
 //! take, upkeep, fill ──► restic ──► relay, on loopback ──► a replica ──► the bucket

@@ -43,13 +43,14 @@ const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
 pub(super) struct ListedFile {
     pub(super) name: String,
     pub(super) size: u64,
-    /// The time of the last write, in Unix seconds by the clock of the store. Replicas of release 0.4.0 do not send it.
+    /// The time of the last write, in Unix seconds by the clock of the object store. Replicas of release 0.4.0 do not
+    /// send it.
     pub(super) written_at: Option<u64>,
 }
 
 pub(super) struct Relay {
     client: RepositoryClient,
-    /// The first segment of each path. It keeps out other users of the host.
+    /// A random text that must be the first segment of each request's path. It keeps out other users of the host.
     secret: String,
     /// The name and content of the snapshot file that restic has written. It is held back until the backup is complete.
     held: Mutex<Option<(String, Bytes)>>,

@@ -1,5 +1,5 @@
-//! [`Repository`]: finds damage in the restic repository of a claim, and repairs it before the next backup relies on
-//! lost data.
+//! [`Repository`]: finds damage in the restic repository that holds the backups of a PersistentVolumeClaim in an object
+//! storage bucket, and repairs it before the next backup relies on lost data.
 //!
 //! restic never stores data again that its index lists, even if the pack file with that data is gone. So each *task* (a
 //! backup, a verification or a pruning) first compares the repository's files with those that the last task has left,
@@ -70,7 +70,8 @@ impl<'a> Repository<'a> {
         }
     }
 
-    /// Returns the part of the data that a verification has to read instead of `part`.
+    /// Returns the part of the data that a verification has to read: all of it if damage is known or files have
+    /// changed, and otherwise `part`, a value of `--read-data-subset`.
     pub(super) fn widen_part<'p>(&self, part: &'p str) -> &'p str {
         if self.check.needs_repair || self.are_files_untouched() == Some(false) { WHOLE } else { part }
     }

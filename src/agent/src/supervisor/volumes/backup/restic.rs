@@ -74,7 +74,8 @@ impl Restic {
             return Err(TaskError::LostConfig);
         }
 
-        // An interrupted `init` may have left a key with the same password, and restic might choose that key.
+        // Delete the existing keys first. An interrupted `init` may have left a key with the same password, and restic
+        // might choose that key.
         for key in self.relay.list("keys").await? {
             let file = format!("keys/{}", key.name);
             self.relay.request(Method::DELETE, &file, Bytes::new()).await?;
@@ -133,7 +134,7 @@ impl Restic {
                 self.run_once(unlock, directory, &mut drop).await.map_err(|_| failure)?;
                 self.run_once(arguments, directory, &mut read).await
             }
-            // A restic that was killed has left its lock.
+            // A restic that was killed has left its lock in the repository, so remove that lock.
             Err(failure) if failure.cause == Cause::Interrupted && !arguments.contains(&"--no-lock") => {
                 let _removed_later = self.run_once(&["unlock"], directory, &mut drop).await;
                 Err(failure)
@@ -183,7 +184,7 @@ impl Restic {
             child.wait().await
         };
 
-        // restic would repeat a refused request for minutes.
+        // Stop restic when a request is refused for good, because restic would repeat that request for minutes.
         let refused = async {
             let last = failure.wait_for(|last| last.as_ref().is_some_and(RelayError::is_final)).await;
             last.map(|last| last.clone())
@@ -191,7 +192,8 @@ impl Restic {
         let status = tokio::select! {
             status = ending => status.map_err(|error| fail(format!("cannot wait for restic: {error}")))?,
             Ok(Some(error)) = refused => {
-                // The lock of this restic counts as stale only when its process is gone.
+                // Kill restic and wait for its end, because its repository lock counts as stale only when its process
+                // is gone.
                 let _has_ended = child.kill().await;
                 return Err(fail(error.to_string()));
             }
@@ -217,7 +219,8 @@ impl Restic {
 
     fn build_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("restic");
-        // restic repeats a download for minutes if it cannot write the file to its cache.
+        // Disable the cache if the disk has no room, because restic repeats a download for minutes if it cannot write
+        // the file to its cache.
         let cache = if check_room(&self.scratch, 1).is_ok() { "--cleanup-cache" } else { "--no-cache" };
 
         command.args([cache, "--option", "rest.connections=2"]).args(arguments);

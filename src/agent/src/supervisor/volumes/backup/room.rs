@@ -29,8 +29,8 @@ pub(super) fn check_room(directory: &Path, bytes: u64) -> Result<(), RoomError> 
     Err(RoomError::TooSmall { needed: bytes, free, reserve })
 }
 
-/// Completes when the free space falls below the reserve despite the check, because other programs write to the disk
-/// too.
+/// Completes when the free space falls below the reserve. That can happen even after `check_room` has passed, because
+/// other programs write to the disk too.
 pub(super) async fn wait_for_shortage(directory: &Path) -> RoomError {
     while measure_disk(directory, None).is_none_or(|[total, free, ..]| free >= find_reserve(total)) {
         tokio::time::sleep(WATCH_INTERVAL).await;

@@ -1,4 +1,5 @@
-//! Takes one backup of the directory of a claim, between the commands that its Pods run before and after a backup.
+//! Takes one backup of the directory of a PersistentVolumeClaim, between the commands that its Pods run before and
+//! after a backup.
 
 use std::io;
 use std::path::Path;
@@ -144,7 +145,8 @@ impl BackupOutput {
                 let item = line["item"].as_str().unwrap_or_default();
                 let is_gone = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
 
-                // restic replaces the bytes of a name that are not UTF-8.
+                // A name with the replacement character cannot be looked up, so it never counts as deleted: restic
+                // replaces the bytes of a name that are not UTF-8.
                 if !item.contains('\u{fffd}') && directory.join(item).symlink_metadata().is_err_and(is_gone) {
                     self.vanished += 1;
                 } else {

@@ -1,4 +1,4 @@
-//! Verifies the backups of a claim, and prunes those that its retention policy no longer keeps.
+//! Verifies the backups of a PersistentVolumeClaim, and prunes those that its retention policy no longer keeps.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -44,8 +44,8 @@ pub(super) async fn run(
 }
 
 async fn verify(repository: &mut Repository<'_>, part: &str) -> Result<String, TaskError> {
-    // A later backup, or the undoing of a deletion in the bucket, may have brought back the data that damaged backups
-    // lack.
+    // Check the damaged backups again. A later backup, or the undoing of a deletion in the bucket, may have brought
+    // back the data that they lack.
     if !repository.check.needs_repair {
         repository.find_damaged_backups().await?;
     }
