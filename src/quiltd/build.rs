@@ -8,7 +8,7 @@ use std::process::Command;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     keep_function_names();
 
-    // rustc links with the C compiler, which compiles this file on the way.
+    // Pass the C source to the linker. rustc links with the C compiler, which then also compiles that source.
     println!("cargo:rerun-if-changed=src/allocator.c");
     println!("cargo:rustc-link-arg-bins={}", env::current_dir()?.join("src/allocator.c").display());
 
@@ -23,12 +23,13 @@ fn commit() -> Option<String> {
         return given.into_string().ok();
     }
 
-    // The reflog grows with every commit and checkout, so it shows when to run again.
+    // Run this script again when the reflog changes, which it does with every commit and checkout.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|log| Path::new(log).exists()) {
         println!("cargo:rerun-if-changed={log}");
     }
 
-    // Sources that were unpacked inside another repository do not have its commit.
+    // Give up unless git tracks this file. Otherwise, sources that were unpacked inside another repository would get
+    // that repository's commit.
     git(&["ls-files", "--error-unmatch", "build.rs"])?;
     git(&["rev-parse", "--short=7", "HEAD"])
 }

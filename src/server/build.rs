@@ -1,7 +1,8 @@
 //! Compiles the definition of the key-value API, without `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // rustc only notices changes of the files that were embedded before.
+    // Rebuild when anything in `console`, whose files the crate embeds, changes. By itself, rustc notices only changes
+    // of files that it has embedded before, and no new files.
     println!("cargo:rerun-if-changed=console");
     println!("cargo:rerun-if-changed=../../proto/proto/kv.proto");
     let files = protox::compile(["../../proto/proto/kv.proto"], ["../../proto/proto"])?;

@@ -79,8 +79,8 @@ impl AddOn {
     }
 }
 
-/// Returns the objects of an add-on in the cluster, without its CRDs. Objects are matched by name too, since a user's
-/// copy of one has the add-on's label.
+/// Returns the objects of an add-on in the cluster, without its CRDs. An object must have the add-on's label and also a
+/// name from its manifest, because a copy that a user has made of such an object has the label too.
 async fn list_objects(cluster: &TenantCluster, add_on: BuiltIn) -> anyhow::Result<Vec<Resource>> {
     let path = format!("/api/k8s/resources?cluster_id={}&application={}", cluster.id, add_on.application());
     let Resources { mut resources } = cluster.session.get(&path).await?;

@@ -209,7 +209,8 @@ impl Cluster {
                     let is_built_in = id == ClusterId::built_in().as_str();
                     anyhow::ensure!(!deletion.dry_run || !is_built_in, "the built-in cluster cannot be deleted");
                     let contents = self.count_contents(id).map(|counts| format!(" ({counts})"));
-                    // A cluster that is not readable can still be deleted.
+                    // Only a dry run fails if the contents cannot be counted, because a cluster that is not readable
+                    // can still be deleted.
                     let contents = if deletion.dry_run { contents? } else { contents.unwrap_or_default() };
                     Ok(format!("delete cluster '{cluster}' and everything in it{contents}"))
                 })
@@ -251,7 +252,7 @@ impl Cluster {
             let list: serde_json::Value = self.connection.get(&format!("/clusters/{id}/api/v1/{one}s?limit=1"))?;
             let more = match list["metadata"]["remainingItemCount"].as_u64() {
                 Some(more) => more,
-                // A very long list is not counted.
+                // The server does not count the rest of a very long list.
                 None if list["metadata"]["continue"].is_string() => return Ok(format!("many {one}s")),
                 None => 0,
             };

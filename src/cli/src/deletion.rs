@@ -122,8 +122,8 @@ pub(crate) struct Deletion {
 impl Deletion {
     /// Deletes the cluster or tenant with the name or ID `word`, after a confirmation.
     ///
-    /// `existing` is the result of looking `word` up among those that are not deleted. `plan` describes what is deleted
-    /// with an ID.
+    /// `existing` is the result of looking `word` up among those that are not deleted. Given an ID, `plan` returns the
+    /// text that tells the user what would be deleted.
     pub(crate) fn run<D: Deleted>(
         &self,
         connection: &Connection,

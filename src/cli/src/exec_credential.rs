@@ -74,7 +74,7 @@ impl ExecCredential {
             hinted(error, "make a kubeconfig that runs it: quiltd kubeconfig --failover")
         })?;
 
-        // The credential comes first, because a login may take longer than the proxy waits.
+        // Get the credential before starting the proxy, because a login may take longer than the proxy's idle timeout.
         let mut credential = self.credential()?;
         if let Some(listen) = loopback_address(cluster["server"].as_str().unwrap_or_default()) {
             let ca = cluster["certificate-authority-data"].as_str().context("the kubeconfig has no CA certificate")?;
@@ -146,7 +146,7 @@ impl ExecCredential {
         if let Some(directory) = self.discovery.directory() {
             command.arg("--state-dir").arg(&directory);
             let file = directory.join(format!("proxy-{}.log", listen.port()));
-            // A home that cannot be written is no reason to fail.
+            // If the log file cannot be created, as in a read-only home directory, the proxy runs without a log.
             if let Ok(file) = files::private_dir(&directory).and_then(|()| Ok(std::fs::File::create(file)?)) {
                 log = file.into();
             }

@@ -83,7 +83,8 @@ impl<'a> Follower<'a> {
         Ok(events)
     }
 
-    /// Returns after a change and what follows it closely, or when the watches have to begin again.
+    /// Waits for a change, pauses, and discards the further changes that have arrived meanwhile. Also returns when the
+    /// watches have ended or fallen silent, and then drops them so that the caller starts new ones.
     async fn changed(&mut self) {
         let Some(events) = &mut self.events else { return };
         let mut event = tokio::time::timeout(SILENCE_MAX, events.next()).await.unwrap_or(None);

@@ -198,7 +198,7 @@ mod tests {
         }
     }
 
-    /// What is printed can be given to other commands.
+    /// `-o name` prints names or IDs that other commands accept.
     #[test]
     fn objects_are_named() {
         let names = |response: Value| names(&response);

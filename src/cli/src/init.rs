@@ -188,7 +188,7 @@ mod tests {
             assert!(named("127.0.0.1"), "{own}: {names:?}");
         }
 
-        // Earlier releases wrote no file with the shared names.
+        // The shared names (those of `--name`) are also found without their file, which earlier releases did not write.
         let paths = ReplicaFiles::new(&dir.join("replica-2"));
         let shared = || Vec::from_iter(names::shared_in(&paths).expect("readable"));
         assert_eq!(shared(), ["api.example.org"]);

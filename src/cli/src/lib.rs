@@ -156,8 +156,8 @@ impl Cli {
 /// imitation of that program.
 #[must_use]
 pub fn run(servers: Servers) -> ExitCode {
-    // A keeper, the process that supervises one container for the agent, has that container's environment. QUILTD_*
-    // variables there are not options of quiltd.
+    // Start a keeper, the process that supervises one container for the agent, without parsing the command line. It has
+    // that container's environment, whose `QUILTD_*` variables must not be taken as options of quiltd.
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next().is_some_and(|first| first == agent::CONTAINER_KEEPER) {
         return quilt_agent::keeper::run(arguments);

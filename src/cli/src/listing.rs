@@ -1,4 +1,4 @@
-//! [`Resource`]: lists of the Quilt API as tables, once or each time that they change.
+//! [`Resource`]: prints a list of the Quilt API as a table, either once or each time that the list changes.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Deref;

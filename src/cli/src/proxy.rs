@@ -107,7 +107,7 @@ async fn follow_ca(file: &Path, mut current: String, replicas: &Replicas) {
     loop {
         tokio::time::sleep(CA_INTERVAL).await;
 
-        // A pipe can be read only once.
+        // Skip a `--ca` that is a pipe, because a pipe can be read only once.
         if !file.is_file() {
             continue;
         }

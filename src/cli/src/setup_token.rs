@@ -233,7 +233,8 @@ impl NewSetupToken {
                 let path = format!("/api/clusters/{id}/join-tokens");
                 session.request::<JoinToken>(&Method::POST, &path, &body).await?.join_token
             }
-            // With its own admin key, a host makes the tokens for its replica and its node.
+            // A host's token is a login token too. The host exchanges it for an admin key, with which it then makes the
+            // tokens for its replica and its node.
             Purpose::Login | Purpose::Host => {
                 if self.purpose == Purpose::Host {
                     pod_cidr = session.get::<Cluster>("/api/clusters/default").await.ok().map(|it| it.pod_cidr);

@@ -75,7 +75,8 @@ impl Status {
             let timeout =
                 limit.saturating_sub(started.elapsed()).max(Duration::from_secs(2)).min(self.connection.timeout);
             let mut connection = Connection { timeout, ..self.connection.clone() };
-            // A replica that is still starting must not be passed over for another one.
+            // Ask only the replicas in `--address`, so that one that is still starting is not passed over for another
+            // replica.
             connection.discovery.no_discovery = true;
             let obstacle = match self.fetch(&connection) {
                 Ok(status) => match obstacle(&status, &mut committed) {
@@ -128,7 +129,8 @@ impl Status {
 /// Voters must have stored the Raft log up to the index `committed`, which is taken from the first healthy status. The
 /// index is fixed, because under load voters never have the whole log.
 fn obstacle(status: &status::Status, committed: &mut Option<u64>) -> Option<String> {
-    // The verdict "at risk" counts as healthy, since the backups of a tenant's claims must not hold up the operator.
+    // The verdict "at risk", which means that PersistentVolumeClaims lack a good backup, counts as healthy. A tenant's
+    // backups must not keep the operator waiting.
     if !["healthy", AT_RISK].iter().any(|verdict| status.summary.starts_with(verdict)) {
         return Some(status.summary.clone());
     }
@@ -376,7 +378,7 @@ mod tests {
         assert_eq!(feature_level(&typed(json!({"leader": 1}))), None);
     }
 
-    /// An earlier release reports no history.
+    /// The line about the history is shown, but left out for an earlier release, which reports no history.
     #[test]
     fn the_history_is_shown() {
         let status = json!({"revision": 40, "history": {"floor": 12, "floors": [], "floors_left_out": 0}});

@@ -101,7 +101,8 @@ async fn follow_workload(cluster: &TenantCluster, id: &str, generation: u64) -> 
                 let hint = "correct the workload with quiltd workload update, or delete it";
                 return Err(hinted(anyhow::anyhow!("{reason}"), hint));
             }
-            // The change is also an event, so the next read comes at once.
+            // The progress has changed during the pause. That change is also a watch event, so the next read comes at
+            // once.
             _ => {}
         }
     }
@@ -191,7 +192,7 @@ async fn follow_pods(cluster: &TenantCluster, node: &str, left: &mut Vec<String>
 
 /// The names of the Pods that have not ended and do not stay on a drained node.
 fn running(pods: &[Value]) -> Vec<String> {
-    // A DaemonSet would create its Pod on the same node again.
+    // Pods of a DaemonSet or of the Node itself stay, because their owner would create them on the same node again.
     let stays = |pod: &Value| {
         let is_of_node = |owner: &Value| ["DaemonSet", "Node"].iter().any(|kind| owner["kind"] == *kind);
         let mut owners = field::items(pod, &["metadata", "ownerReferences"]).iter();

@@ -133,13 +133,13 @@ pub async fn response_error(response: reqwest::Response) -> anyhow::Error {
     let text = response.text().await.unwrap_or_default();
     let value: Value = serde_json::from_str(&text).unwrap_or(Value::Null);
     let ErrorBody { error, error_code, hint, .. } = ErrorBody::deserialize(&value).unwrap_or_default();
-    // The Kubernetes API sends a Status instead.
+    // The Kubernetes API sends a `Status` object, with a `message`, instead of the Quilt API's `ErrorBody`.
     let message = if error.is_empty() { value["message"].as_str().unwrap_or(&text).to_owned() } else { error };
 
     let error: anyhow::Error = match status {
         StatusCode::NOT_FOUND => Failure::NotFound(message).into(),
         StatusCode::UNAUTHORIZED => {
-            // The API's own hint names HTTP headers, which do not help here.
+            // Replace the server's hint, which names HTTP headers that a user of the command line does not set.
             let hint = "pass a valid key with --token-file: the admin key, or for clusters the tenant's key";
             return hinted(anyhow::anyhow!("{message}"), hint);
         }
@@ -149,7 +149,7 @@ pub async fn response_error(response: reqwest::Response) -> anyhow::Error {
         StatusCode::CONFLICT if matches!(error_code.as_str(), "UNSAFE_MEMBERSHIP" | "CONFLICT") => {
             Failure::Refused(message).into()
         }
-        // The message says it all; the status would only repeat it.
+        // Leave out the HTTP status, because it would only repeat the message.
         StatusCode::CONFLICT | StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN | StatusCode::UNPROCESSABLE_ENTITY => {
             anyhow::anyhow!(message)
         }
@@ -187,7 +187,7 @@ fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
             "run quiltd login, or pass the control plane's ca.crt with --ca FILE or QUILTD_CA",
         )
     } else if has(&["UnknownIssuer", "BadSignature"]) {
-        // The CAs of all control planes have the same name, so only the signature is wrong.
+        // A wrong CA can also show as `BadSignature`, because the CAs of all control planes have the same name.
         (
             "its certificate is not signed by the CA given with --ca",
             "use the ca.crt of this control plane, and the port of the API, not the one for peers",

@@ -60,8 +60,8 @@ pub fn names(listen: SocketAddr, advertise: Option<SocketAddr>, configured: &[St
     found.chain(configured.iter().cloned()).collect()
 }
 
-/// Raises the soft limit of open files to the hard limit, and returns it. The usual soft limit of 1,024 protects
-/// programs that call select(2).
+/// Raises the soft limit of open files to the hard limit, and returns the resulting limit. The usual soft limit of
+/// 1,024 exists only for programs that call select(2), which cannot handle higher file descriptors.
 pub fn raise_open_files() -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -34,8 +34,8 @@ pub fn is_useless() -> bool {
     IS_CLOSED.load(Ordering::Relaxed) || WRITE_ERROR.get().is_some()
 }
 
-/// Returns the error that has made the output incomplete, if any. A key that is shown only once must not be lost
-/// silently to a full disk.
+/// Returns the error that has made the output incomplete, if any. The caller reports it, because output such as a key
+/// that is shown only once must not be lost silently to a full disk.
 pub fn write_error() -> Option<&'static std::io::Error> {
     WRITE_ERROR.get()
 }
@@ -95,8 +95,8 @@ impl Table {
     }
 }
 
-/// Escapes the characters with which a text could control the terminal or change the direction of writing. Any user of
-/// the control plane can write names and messages.
+/// Escapes the characters with which a text could control the terminal or change the direction of writing. This is
+/// needed because commands print names and messages that any user of the control plane can write.
 pub fn printable(text: &str) -> Cow<'_, str> {
     if !text.contains(is_terminal_control) {
         return Cow::Borrowed(text);

@@ -19,7 +19,8 @@ fn has_terminal() -> bool {
     std::io::stdin().is_terminal() || std::io::stdout().is_terminal() || std::io::stderr().is_terminal()
 }
 
-/// Handles SIGHUP from here on, which would otherwise kill the process without a clean shutdown. Call it first.
+/// Installs a handler for SIGHUP, which would otherwise kill the process without a clean shutdown. Call it at the very
+/// start of the command.
 pub fn handle_sighup() -> std::io::Result<()> {
     FROM_TERMINAL.get_or_init(has_terminal);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

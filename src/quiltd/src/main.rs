@@ -23,7 +23,7 @@ fn main() -> ExitCode {
 }
 
 fn read_usage() -> Option<AllocatorUsage> {
-    // jemalloc adds up its statistics only when it is asked to.
+    // Refresh jemalloc's statistics, which it adds up only when it is asked to.
     epoch::advance().ok()?;
     Some(AllocatorUsage {
         allocated_bytes: stats::allocated::read().ok()?,

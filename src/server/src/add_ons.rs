@@ -24,7 +24,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The time until a failed add-on is retried. It may need another add-on first, or a webhook that does not run yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The application that owns the objects of all files. Sharing one lets an object move to another file.
+/// The name of the *application* (a set of objects that are applied together) that owns the objects of all files.
+/// Because the files share one application, an object can move from one file to another.
 const APPLICATION: &str = "addon-files";
 
 /// The progress of applying one file.
@@ -81,7 +82,7 @@ async fn apply(api: &Arc<Api>, add_on: AddOn) -> anyhow::Result<()> {
 
 async fn keep_applying(api: &Arc<Api>, add_on: BuiltIn) {
     let mut last = LastError::default();
-    // A new control plane has no cluster yet.
+    // Wait before the first attempt, because a new control plane has not created its built-in cluster yet.
     tokio::time::sleep(SCAN_INTERVAL).await;
     while let Err(error) = apply_built_in(api, add_on).await {
         last.log(add_on.name(), &error);

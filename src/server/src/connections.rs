@@ -133,7 +133,8 @@ impl IdleConnections {
 impl Connections {
     pub(crate) fn new(limits: ConnectionLimits, pools: &Pools) -> Arc<Self> {
         let mut size = CONNECTIONS.size.scale(limits.connections, CONNECTIONS_MAX);
-        // The reserve is split evenly between operators and heartbeats, so an odd unit could never be used.
+        // Round the reserve down to an even number. It is split evenly between operators and heartbeats, so an odd unit
+        // could never be used.
         size.reserve -= size.reserve % 2;
 
         let permits = Arc::new(Semaphore::new(limits.connections));
@@ -251,7 +252,8 @@ impl Connection {
     fn count_against(&self, holder: &Holder) -> Result<(), Full> {
         let mut activity = self.activity.lock();
         let is_anonymous = !holder.is_tenant() && !holder.has_reserve();
-        // The claim of a heartbeat may be from the reserve, which other requests must not use.
+        // An existing claim of the same holder is enough, unless it was taken for a heartbeat and this request is not
+        // one. A heartbeat's claim may be from the reserve, which other requests must not use.
         let covers = |known: &Holder| known.name() == holder.name() && (holder.has_reserve() || !known.has_reserve());
         if is_anonymous || activity.requests == 0 || activity.claims.iter().map(Claim::holder).any(covers) {
             return Ok(());

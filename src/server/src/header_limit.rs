@@ -19,11 +19,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf, Take};
 
 use crate::connections::Connection;
 
-/// The bytes of a header that are read without a claim. Nearly all headers are smaller, but HTTP/2 may decompress them
-/// to a hundred times as much.
+/// The bytes of a header that are read without a claim. Nearly all headers are smaller. The limit is no higher because
+/// HTTP/2 may decompress these bytes to a hundred times as many.
 const SMALL_HEADER_BYTES: usize = 4 << 10;
 
-/// The size of a TLS record. The buffer of an HTTP/1 connection grows with the size of reads.
+/// The limit of one read, which is the size of a TLS record. Reads are limited because the buffer of an HTTP/1
+/// connection grows with their size.
 const READ_BYTES_MAX: usize = 16 << 10;
 
 pub(crate) struct HeaderLimit<S> {

@@ -22,7 +22,8 @@ const KINDS: &str = "# Kinds of the Kubernetes API\n\n\
     | stored | it has no effect, and who writes one gets a warning |\n\n\
     | kind | API version | subresources | here |\n| --- | --- | --- | --- |\n";
 
-/// Every verb but `deletecollection`, which a few kinds lack.
+/// The number of verbs from which a kind counts as having all of them. It leaves out `deletecollection`, which a few
+/// kinds lack.
 const ALL: usize = 7;
 
 #[test]

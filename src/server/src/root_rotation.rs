@@ -5,7 +5,8 @@
 //! 2. puts its fingerprint into the record once all replicas have the key, upon which each replica seals with it;
 //! 3. seals all data again once all replicas use the key.
 //!
-//! The next leader repeats the step that was interrupted. No key is ever removed from a file.
+//! A new leader repeats the step that was interrupted. A replica's keys, its *key ring*, are all in its `root.key`, and
+//! no key is ever removed from that file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -109,7 +110,8 @@ impl RootRotation {
     /// Waits until the state has the root key's record. Returns the record, and a watch of its later changes.
     async fn read_record(&self) -> anyhow::Result<(RootKeyRecord, EventStream)> {
         let prefix = Roster::root_key_prefix().context("the record of the root key has no prefix")?;
-        // A replica that still replays the log must not go back to the keys of the past.
+        // Wait until the replica is ready. While it still replays the log, the record may name an earlier key, to which
+        // the replica must not switch back.
         self.replica.ready().wait_for(|is_ready| *is_ready).await?;
 
         loop {
@@ -208,7 +210,8 @@ impl RootRotation {
 
         self.note_progress(step, "encrypting Secrets and private keys again").await?;
         let mut records = self.roster.reseal_all(&self.ring).await?;
-        // Writes that were sealed with the old key may still be on their way.
+        // Wait, and then seal everything once more, because writes that were sealed with the old key may not be
+        // committed yet.
         sleep(self.write_deadline).await;
         records += self.roster.reseal_all(&self.ring).await?;
 

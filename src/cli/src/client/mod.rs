@@ -229,8 +229,8 @@ mod tests {
         assert!(tls_address("http://127.0.0.1:8080").is_err());
     }
 
-    /// After `. DIR/env` of `quiltd dev` each command finds the key that it needs. A tenant's key in --token-file is
-    /// used in any case.
+    /// With an admin key and a tenant's key, as `. DIR/env` of `quiltd dev` sets them, each route gets the key that it
+    /// needs. If `--token-file` has a tenant's key, that key is used for all routes.
     #[test]
     fn each_route_gets_its_key() {
         let directory = std::env::temp_dir().join(format!("quiltd-keys-{}", uuid::Uuid::new_v4()));

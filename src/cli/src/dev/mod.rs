@@ -62,7 +62,7 @@ const CA_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let executor = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     executor.block_on(async {
-        // The first poll installs the handlers, so that Ctrl-C at any later moment leads to the clean-up.
+        // Poll once to install the signal handlers, so that Ctrl-C at any later moment leads to the clean-up.
         let mut stop = pin!(termination());
         if futures::poll!(&mut stop).is_ready() {
             return Ok(());
@@ -76,7 +76,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
                 if let Some(network) = runtime.network()
                     && let Err(error) = leftovers::remove(network).await
                 {
-                    // The directory stays: files of this host may be mounted in it.
+                    // Return without deleting the directory, because files of this host may still be mounted in it.
                     output::note(&format!("error: {}", exit::text(&error)));
                     return result.and_then(|()| Err(anyhow::anyhow!("the clean-up is incomplete")));
                 }
@@ -171,7 +171,8 @@ async fn start(
     for replica in &layout.replicas {
         supervisor.start(Child::replica(replica, layout, options))?;
     }
-    // For programs that do not wait for `ready`: this file lists the replicas, but no agents yet.
+    // Write `dev.json` early, for programs that do not wait for the line `ready`. It lists the replicas, but no agents
+    // yet.
     supervisor.write_manifest()?;
 
     let client = http::client(Some(&layout.ca_pem), Duration::from_secs(5))?;

@@ -156,8 +156,8 @@ impl Network {
         self.pass_firewall()
     }
 
-    /// Lets the bridge's traffic pass the host's firewall, or warns. Docker and ufw drop forwarded packets, and a drop
-    /// in one table overrules an accept in another.
+    /// Lets the bridge's traffic pass the host's firewall, or warns. Docker and ufw drop forwarded packets. A rule in
+    /// this network's own nftables table would not help, because a drop in one table overrules an accept in another.
     fn pass_firewall(&self) -> anyhow::Result<()> {
         if let Some((iptables, _)) = forward_rules().filter(|(_, rules)| rules.trim() != "-P FORWARD ACCEPT") {
             for rule in self.accept_rules() {
@@ -185,8 +185,8 @@ impl Network {
         [format!("-i {bridge} -j ACCEPT"), format!("-o {bridge} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT")]
     }
 
-    /// Removes the network, even if it was only partly created. The links, routes and rules of the agents go with their
-    /// namespaces.
+    /// Removes the network, even if it was only partly created. The links, routes and rules of the agents are deleted
+    /// together with their namespaces.
     pub(crate) fn remove(&self) -> anyhow::Result<()> {
         let bridge = self.bridge();
         if let Some((iptables, rules)) = forward_rules() {
@@ -242,7 +242,7 @@ fn run(command: &str, input: &str) -> anyhow::Result<String> {
     let mut words = command.split(' ');
     let program = words.next().unwrap_or_default();
     let mut path = std::env::var_os("PATH").unwrap_or_default();
-    // After `su`, the PATH lacks these directories.
+    // Add the directories of system programs, which the PATH lacks after `su`.
     path.push(":/usr/sbin:/sbin");
 
     let mut child = Command::new(program)
@@ -251,7 +251,7 @@ fn run(command: &str, input: &str) -> anyhow::Result<String> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        // A second Ctrl-C must not interrupt the clean-up.
+        // Use a separate process group, so that a second Ctrl-C does not interrupt the clean-up.
         .process_group(0)
         .spawn()
         .with_context(|| format!("cannot run {program}"))?;

@@ -68,7 +68,7 @@ fn environment(layout: &Layout, bin: &Path) -> String {
     }
     let _infallible = writeln!(text, "export PATH={}:$PATH", quoted(&bin.display().to_string()));
 
-    // Load balancers have the addresses of the nodes, which no HTTP proxy can reach.
+    // Exempt the nodes' addresses from the HTTP proxy, which cannot reach them. Load balancers have these addresses.
     if layout.has_containers() && !relay::proxies().is_empty() {
         let nodes: Vec<String> = layout.agents.iter().map(|agent| agent.address.to_string()).collect();
         let _infallible = writeln!(text, "export no_proxy=\"{},${{no_proxy:-${{NO_PROXY:-}}}}\"", nodes.join(","));

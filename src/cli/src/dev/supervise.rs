@@ -112,7 +112,8 @@ impl Child {
             .args(&self.arguments)
             .envs(&self.environment)
             .env(STOP_WITH_STDIN, "1")
-            // The files in /etc/quiltd are for the services of this host.
+            // Give the child no configuration file. The default files in `/etc/quiltd` are for the services of this
+            // host.
             .envs([Role::Server, Role::Agent].map(|role| (role.variable(FILE_FLAG), "/dev/null")))
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)

@@ -48,7 +48,7 @@ const WEBHOOK_CACHE_TTL: Duration = Duration::from_secs(120);
 pub(super) fn serve(mut flags: Flags, servers: Servers) -> anyhow::Result<()> {
     let ip = flags.take_parsed("bind-address")?.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
     let listen = SocketAddr::new(ip, flags.take_parsed("secure-port")?.unwrap_or(API_PORT));
-    // Endpoints cannot have a loopback address.
+    // Do not advertise a loopback address, because the Endpoints of the Service `kubernetes` cannot have one.
     let bound = machine::specified(ip).filter(|ip| !ip.is_loopback());
     let advertise: Option<IpAddr> = flags.take_parsed("advertise-address")?.or(bound).or_else(machine::outgoing);
 

@@ -34,7 +34,8 @@ const VALID_SECS: RangeInclusive<u64> = 600..=8_760 * 3_600;
 /// The tolerance for differing clocks: a certificate that ends at most this much earlier than asked counts as not
 /// shortened.
 const CLOCKS_DIFFER_SECS: u64 = 300;
-/// The command works without a replica, so it does not wait long for one.
+/// The time limit for asking a replica for the addresses. It is short, because the command also works without an
+/// answer.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn validity(text: &str) -> Result<Duration, String> {
@@ -281,7 +282,7 @@ fn required<'a>(file: Option<&'a Path>, flag: &str) -> anyhow::Result<&'a Path> 
 mod tests {
     use super::*;
 
-    /// Only a name needs a replica.
+    /// A cluster's ID is used as it is. Only a name is looked up at a replica.
     #[test]
     fn ids_are_not_looked_up() {
         #[derive(clap::Parser)]
@@ -296,7 +297,7 @@ mod tests {
         }
     }
 
-    /// A time that the signer would shorten is refused.
+    /// A `--ttl` above the signer's maximum or below its minimum is refused.
     #[test]
     fn validity_has_bounds() {
         assert_eq!(validity("8760h"), Ok(Duration::from_secs(365 * 86_400)));

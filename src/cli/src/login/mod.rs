@@ -145,7 +145,7 @@ impl Login {
         confirm: impl Fn(&str) -> anyhow::Result<()>,
     ) -> anyhow::Result<Access> {
         let mut addresses = token.addresses.clone();
-        // From outside the replicas' network, only `--address` may lead to them.
+        // Try `--address` too, because the token's addresses may be unreachable from outside the replicas' network.
         token.addresses.extend(self.connection.address.iter().filter(|url| *url != DEFAULT_ADDRESS).cloned());
         let Reached { url, ca_pem } = token.reach()?;
         confirm(&ca_pem)?;

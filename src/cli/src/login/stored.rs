@@ -54,7 +54,8 @@ impl StoredLogin {
     pub(crate) fn choose(named: Option<&str>) -> anyhow::Result<Option<Self>> {
         let variable = std::env::var_os(CONTEXT).filter(|name| !name.is_empty());
         let Some(context) = named.or_else(|| variable.as_ref()?.to_str()) else {
-            // The login on a first replica names files in its data directory, and no longer counts once they are gone.
+            // Ignore the current login if its CA file is gone. On the host of a first replica, the login names files in
+            // the data directory, which may have been removed.
             let current = current_context().map_or(Ok(None), |context| Self::read(&context))?;
             return Ok(current.filter(|login| login.ca.exists()));
         };

@@ -142,14 +142,15 @@ fn located(file: &str, error: &ManifestError) -> anyhow::Error {
     }
 }
 
-/// Whether documents of other files may follow and precede a text. They may not if it has directives or explicit ends,
-/// or if it is more than YAML documents, such as a page with a manifest in it.
+/// Whether `text` can be joined unchanged with the documents of other files. It cannot if it has YAML directives (`%`)
+/// or end markers (`...`), or if it is not only YAML, such as a Markdown page with a manifest in it.
 fn is_plain(text: &str) -> bool {
     let is_special = |line: &str| line.starts_with('%') || line.starts_with("...");
     !text.lines().any(is_special) && document::yaml_documents(text.as_bytes()).is_ok()
 }
 
-/// The objects as JSON, each on its line of the file.
+/// Returns the objects as JSON, each on the line number at which it began in its file, so that errors name the right
+/// line.
 fn as_json(documents: &[Document]) -> String {
     let mut text = String::new();
     let mut line = 1;

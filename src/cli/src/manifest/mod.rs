@@ -231,7 +231,8 @@ mod tests {
         assert_eq!(lines(&typed(cluster)), ["create namespace/shop"]);
     }
 
-    /// An update that changes no field is a difference only if the server has left the fields out.
+    /// An update that lists no changed field only changes the owners of fields. It counts as a difference only if the
+    /// server has shortened its response by leaving the changed fields out.
     #[test]
     fn ownership_is_no_difference() {
         let change = |action: &str, changes: Value| json!({"action": action, "changes": changes});

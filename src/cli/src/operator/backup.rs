@@ -158,8 +158,8 @@ impl Backup {
         format!("revision {revision}, {live_keys} keys, {size} bytes, control plane {cluster}, epoch {epoch}")
     }
 
-    /// Creates a directory to unpack the backup in: in `preferred` or next to the backup, where there is room for one.
-    /// The temporary directory comes last, because it may be a tmpfs.
+    /// Creates a directory to unpack the backup in. It tries `preferred`, then the backup's own directory, whose disk
+    /// is likely to have room for a backup. The temporary directory comes last, because it may be a small tmpfs.
     pub(super) fn scratch(&self, preferred: Option<&Path>) -> anyhow::Result<PathBuf> {
         use std::os::unix::fs::DirBuilderExt;
 

@@ -129,7 +129,8 @@ impl Connection {
             let (outdated, total) = reported::outdated(&status);
             let done = total - outdated.len();
 
-            // At first no certificate looks outdated, because no replica has changed to the new CAs yet.
+            // Report success only after `FIRST_CHANGE`. Until then no certificate may look outdated simply because no
+            // replica has changed to the new CAs yet.
             if started.elapsed() > FIRST_CHANGE && outdated.is_empty() {
                 output::line(
                     "all replicas use the new CAs; agents take them by themselves; give other clients the new ca.crt \

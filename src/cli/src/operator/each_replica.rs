@@ -90,8 +90,8 @@ impl EachReplica {
         Ok(Self { http, ca_pem, key, timeout: connection.timeout, found: BTreeMap::new(), missing: BTreeMap::new() })
     }
 
-    /// Returns the URL at which each member should answer. A member that has lost contact advertises no address, so the
-    /// host of its peer address is used.
+    /// Returns the URL at which each member should answer. A member that has lost contact with the majority advertises
+    /// no API address, so the host of its Raft peer address is used.
     async fn locate_members(&self, asked: &reqwest::Url, status: &Status) -> BTreeMap<u64, String> {
         let probe = self.http.get(format!("{}/readyz", asked.origin().ascii_serialization())).send().await.ok();
         let advertised = probe.map(|probe| read_advertised(probe.headers())).unwrap_or_default();
@@ -136,7 +136,8 @@ impl EachReplica {
         };
 
         let response = match attempt().await {
-            // The request is tried twice, since a replica that has lost contact closes its connections after a moment.
+            // The request is tried twice, since a replica that has lost contact with the majority closes its
+            // connections after a moment.
             Err(error) if !error.is_timeout() => attempt().await,
             outcome => outcome,
         };

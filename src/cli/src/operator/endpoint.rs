@@ -166,7 +166,8 @@ impl Endpoint {
         let name = &body.name;
         let shared = self.request(&Method::POST, &format!("{PATH}/names"), body)?;
 
-        // The name is stored, so a status that cannot be read is no failure.
+        // Warn of certificates that the operator has installed. If the status cannot be read, skip the warning rather
+        // than fail, because the name is already stored.
         for (id, certificate) in self.connection.status().iter().flat_map(|status| reported::reported(status)) {
             if certificate.name == "serving" && certificate.renewed_from.is_none() {
                 output::note(&format!("warning: you installed the certificate of replica {id}: add {name} yourself"));

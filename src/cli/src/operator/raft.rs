@@ -150,7 +150,7 @@ impl Raft {
         }
     }
 
-    /// Prints the alarms and the effect of taking a vote away, asks for confirmation, and does it.
+    /// Prints the alarms and the effect of replica `id` losing its vote, asks for confirmation, and then calls `act`.
     fn confirm_and(
         &self,
         id: u64,

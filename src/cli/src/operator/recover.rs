@@ -98,7 +98,8 @@ struct Plan {
     last_index: u64,
     /// The voters that the survivor knew, with their peer addresses.
     voters: std::collections::BTreeMap<u64, String>,
-    /// The other voters that have no output of `collect`, or would not vote.
+    /// The other voters that have no output of `collect`, or that would not vote because they have lost their log or
+    /// have a conflicting history.
     missing: Vec<u64>,
     /// The number of entries at the end of the log that no survivor knows to be committed. They are kept, since some
     /// may have been acknowledged.
@@ -225,7 +226,7 @@ fn apply(plan: &Plan, replica: &TargetReplica, confirm: Confirm) -> anyhow::Resu
     let home = open(dir)?;
     let found = quilt_raft::examine(&home)?;
     let backup = dir.join(format!("recover-{}-{}.quilt", plan.of_epoch, plan.last_index));
-    // A plan that was applied before has left a newer epoch and this backup.
+    // If this plan was applied before, it has left a newer epoch and this backup. Then only report the earlier result.
     if found.epoch > plan.of_epoch && backup.exists() {
         let epoch = EpochName::for_backup(found.epoch, &quilt_storage::inspect_backup(&backup)?);
         return Ok(serde_json::json!({

@@ -160,7 +160,8 @@ impl ReplicaRestore<'_> {
 
     /// Replaces the data, and returns a summary.
     pub(super) fn apply(&self) -> anyhow::Result<Value> {
-        // A single replica starts without the former members, so that new ones can join at their addresses.
+        // When restoring a single replica, drop the former members from the stored list of replicas, so that new
+        // replicas can join at their addresses.
         let mut former: Vec<u64> = Vec::new();
         if self.voters.len() == 1 {
             let members = self.contents.roster.iter().filter(|entry| entry.standing != Standing::Removed);
@@ -253,7 +254,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Creates the file that marks a rehearsal, or removes one that an earlier restore has left.
+    /// Creates the file that marks a *rehearsal* (a trial restore, which only reads the backup bucket), or removes one
+    /// that an earlier restore has left.
     fn mark_rehearsal(&self) -> anyhow::Result<()> {
         let file = self.target.data_dir.join(REHEARSAL_FILE);
         let marked = if self.rehearsal { durable::replace(&file, b"") } else { durable::remove_optional(&file) };

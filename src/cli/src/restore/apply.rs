@@ -20,7 +20,7 @@ use crate::scope::{TenantCluster, is_missing};
 /// How long the restored server of a webhook may take to answer.
 const WEBHOOK_TIME: Duration = Duration::from_secs(300);
 const WEBHOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long finalizers may take. A claim waits for its Pods, which have 30 s by default.
+/// How long finalizers may take. A PersistentVolumeClaim waits for its Pods, whose grace period is 30 s by default.
 const DELETION_TIME: Duration = Duration::from_secs(45);
 const DELETION_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -36,10 +36,11 @@ pub(crate) struct Applier<'a> {
 /// How the user has chosen what to undo.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Subject {
-    /// The user has given the command's ID. If that command is undone already, the goal is reached, as when a script
-    /// repeats the undo.
+    /// The user has given the command's ID. If that command is undone already, as when a script repeats the undo, this
+    /// counts as a success.
     NamedCommand,
-    /// The user has asked for the last command. If that has nothing to undo, the user has meant another command.
+    /// The user has asked for the last command. If that has nothing to undo, this is an error, because the user must
+    /// have meant another command.
     LastCommand,
 }
 

@@ -139,7 +139,8 @@ async fn create_clone(
     request: &RestoreRequest,
     data: Option<&DataSource>,
 ) -> anyhow::Result<(Cluster, restore::Restore, Vec<String>)> {
-    // Once this future has been polled, Ctrl-C completes it and no longer ends the process.
+    // Poll this future once to install its signal handlers. From then on, Ctrl-C completes it and no longer ends the
+    // process.
     let mut interrupted = std::pin::pin!(signals::termination());
     ensure!(interrupted.as_mut().now_or_never().is_none(), "interrupted");
 

@@ -25,7 +25,7 @@ pub(super) async fn find(cluster: &TenantCluster, request: &RestoreRequest) -> a
         match search(cluster, itself).await {
             Ok(Some(change)) if change.action == Action::Delete => return Ok(change),
             Err(error) if exit::is_temporary(&error) => return Err(error),
-            // The user may lack the right to list Namespaces.
+            // Go on after any other error too, because the user may lack the right to list Namespaces.
             _ => {}
         }
     }

@@ -29,7 +29,7 @@ use crate::format::Output;
 use crate::history::parse_object;
 use crate::scope::{Scope, is_missing};
 
-/// The extra time that the server may need to read the objects of a large cluster, or to run admission on them.
+/// The extra time that the server may need to read the objects of a large cluster, or to run admission control on them.
 const SERVER_TIME: Duration = Duration::from_secs(300);
 
 /// Go back to an earlier point, restore one cluster from a backup, or clone it, while the control plane serves.

@@ -28,7 +28,8 @@ impl Restore {
             Some(target) => find_former_self(all, target),
             None => self.scope.choose(all, "the backup has"),
         };
-        // A named object may be of a kind without namespaces.
+        // If a kind or an object is named, do not limit the read to `--namespace`, because the kind may be
+        // cluster-wide.
         let namespace = if self.object.is_none() { self.namespace.as_deref() } else { None };
         let backup = BackupCluster { connection: &self.scope.connection, choose: &choose, namespace };
         if is_backup_file(from) {

@@ -42,7 +42,8 @@ pub(super) fn set_up(
 
     let reached = match token {
         Some(mut token) => {
-            // Behind address translation, only --server may lead to the replicas.
+            // Try `--server` too, because behind address translation the token's addresses may not lead to the
+            // replicas.
             let other = draft.settings.values("server").iter().filter_map(|url| crate::client::tls_address(url).ok());
             let mut servers = token.addresses.clone();
             token.addresses.extend(other.filter(|url| !servers.contains(url)));
@@ -76,7 +77,8 @@ pub(super) fn set_up(
         confirmed.map_err(anyhow::Error::msg)
     };
 
-    // A node that was deleted may join again with any name.
+    // Refuse a name that differs from the stored node's. The exception is a node that was deleted and now has a token,
+    // which may join again with any name.
     if let Err(error) = StoredNode::check_name(&agent)
         && (reached.is_none() || confirm().is_ok())
     {
@@ -121,7 +123,7 @@ pub(super) fn set_defaults(draft: &mut Draft, node: Option<&StoredNode>) -> anyh
     if node.is_none_or(|node| node.has_containers) {
         draft.set_default("runtime", "cri")?;
     }
-    // Rules of firewalls need a fixed port.
+    // Use a fixed port instead of a free one, so that firewall rules can name it.
     draft.set_default("kubelet-port", "10250")
 }
 

@@ -60,7 +60,8 @@ impl WithBothRoles for clap::Command {
 
 impl Host {
     pub(super) fn set_up(&self, matches: &ArgMatches) -> anyhow::Result<()> {
-        // Errors from the replica, the agent and their logs name flags that have another form in this command.
+        // Rewrite the flags that errors name. The errors come from the replica, the agent and their logs, whose flags
+        // have another form in this command.
         let translate = |text: &str| {
             text.replace("--name", "--node-name").replace("--data-dir", "data-dir (a key in the files of /etc/quiltd)")
         };
@@ -117,7 +118,8 @@ impl Host {
         let connection = if let Some(token) = token {
             let login = Login::of_host(Connection::new(Vec::new(), None, None), options.confirm)
                 .log_in(Some((token, Purpose::Host)));
-            // An earlier run may have used the token up.
+            // If the login fails, fall back to a stored login that works, because an earlier run may have used the
+            // token up.
             let connection = match login {
                 Ok(login) => login.connection(),
                 Err(error) => known.filter(|it| it.status().is_ok()).ok_or(error)?,
@@ -139,7 +141,8 @@ impl Host {
         let data_dir = node_draft.settings.data_dir().to_owned();
         check_membership(&connection, &replica_draft)?;
 
-        // A node that was deleted meanwhile needs a token too.
+        // Create a join token even if this host is a node already, because that node may have been deleted from the
+        // cluster meanwhile.
         let agent_token = NewSetupToken::new(Purpose::Agent, None).request(&connection)?;
         agent::set_up(&node, node_draft, options, Some(agent_token))?;
         let name = StoredNode::read(&data_dir).map_err(agent_error)?.context("the node was removed again")?.name;
@@ -167,7 +170,8 @@ impl Host {
             draft.set_default("system-reserved", RESERVED)?;
         }
 
-        // The settings must parse before the replica runs, so placeholders stand in for those that come from its token.
+        // The agent's settings must parse before the replica runs, so placeholders stand in for those that will come
+        // from the agent's setup token.
         let mut whole = draft.clone();
         for (key, stand_in) in [("server", DEFAULT_ADDRESS), ("cluster", "default"), ("ca", "ca.crt")] {
             whole.set_default(key, stand_in)?;

@@ -211,7 +211,8 @@ fn join(draft: &Draft, token: &SetupToken, url: String) -> anyhow::Result<()> {
     files::write_private(&file, token.secret.as_bytes())?;
     let joined = server.owner();
     std::fs::remove_file(file)?;
-    // The hints of the join name the command that makes tokens for `quiltd server`.
+    // The join's hints name `quiltd token create`, which makes tokens for `quiltd server`. Name the command that makes
+    // setup tokens instead.
     let reword = |text: &str| text.replace("quiltd token create", "quiltd setup token server");
     joined.map(drop).map_err(|error| exit::reworded(error, reword))
 }

@@ -52,7 +52,8 @@ impl Uninstall {
             Err(error) => return Err(agent_error(error)),
         }
 
-        // The program has to stay while another agent's network exists, since only the program can remove that.
+        // Do not remove the program while another agent's network exists, since only this program can remove that
+        // network.
         if host_path("/sys/class/net/quiltvx").exists() {
             return Err(Failure::Refused(format!(
                 "this host has the Pod network of an agent whose data is not in {}",

@@ -106,7 +106,7 @@ fn is_in_background() -> bool {
 
 fn open_browser(url: &str) {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-    // Without a desktop xdg-open would start a browser for terminals.
+    // Use `xdg-open` only on a desktop. Elsewhere it would start a text browser in this terminal.
     let desktop = variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).map(|_| "xdg-open".into());
 
     for program in variable("BROWSER").into_iter().chain(desktop) {

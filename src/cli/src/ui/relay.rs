@@ -113,7 +113,7 @@ impl Relay {
         headers: HeaderMap,
         body: Bytes,
     ) -> anyhow::Result<(Arc<Replica>, reqwest::Response)> {
-        // A GET that switches its protocol can start a command.
+        // A GET that switches its protocol is not repeated, because it can start a command in a container.
         let is_repeatable = method.is_safe() && !headers.contains_key(header::UPGRADE) || target == SESSION_PATH;
         let mut tried = Vec::new();
 

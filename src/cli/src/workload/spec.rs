@@ -75,7 +75,7 @@ impl SpecFlags {
             spec.insert(field!(NewWorkload.name).to_owned(), json!(name));
         }
 
-        // Null means to remove, and a new workload has nothing to remove.
+        // Drop the nulls. In an update they remove a field or an entry, but a new workload has nothing to remove.
         for field in [field!(NewWorkload.environment), field!(NewWorkload.labels)] {
             if let Some(Value::Object(entries)) = spec.get_mut(field) {
                 entries.retain(|_, value| !value.is_null());
@@ -87,7 +87,8 @@ impl SpecFlags {
         if !spec.contains_key(field!(NewWorkload.name)) {
             return Err(Failure::Usage("the workload has no name: add NAME".into()).into());
         }
-        // A workload that runs the command of its image is shown with an empty one.
+        // An empty command counts as none, because `workload get` prints one for a workload that runs the command of
+        // its image.
         let has_command = spec.get(field!(NewWorkload.command)).is_some_and(|command| *command != json!([]));
         if !spec.contains_key(field!(NewWorkload.image)) && !has_command {
             let failure = Failure::Usage("the workload has nothing to run".into());
@@ -172,7 +173,7 @@ fn mebibytes(text: &str) -> Result<i64, String> {
     const MEBIBYTE: i64 = 1 << 20;
     let expected = "expected a size such as 512Mi or 2Gi";
     let bytes = text.parse::<Quantity>().map_err(|_| expected)?.value();
-    // A size below 1 MiB was certainly meant in another unit.
+    // Refuse a size below 1 MiB, which was certainly meant in another unit.
     if bytes < MEBIBYTE { Err(expected.into()) } else { Ok((bytes - 1) / MEBIBYTE + 1) }
 }
 

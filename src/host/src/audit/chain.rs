@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(intact.lost, 7, "{intact:?}");
         assert_eq!(intact.faults.len(), 0, "{intact:?}");
 
-        // Older files may be gone.
+        // A log whose oldest file has been deleted has no fault.
         assert_eq!(check(&lines[2..]).faults, Vec::<String>::new());
 
         let mut removed = lines.clone();

@@ -87,8 +87,8 @@ impl LogFile {
             return Err(error);
         }
 
-        // If this write fails, the end file keeps the hash of an earlier line, which is still valid. The event is not
-        // lost.
+        // Record the line's hash in the end file. A failure is only logged: the event is already in the log, and the
+        // end file keeps the hash of an earlier line, which is still valid.
         if let Some(end) = &open.end
             && let Err(error) = end.write_all_at(next.hash().as_bytes(), 0)
         {
@@ -103,7 +103,7 @@ impl LogFile {
     fn rotate(&self, now_ms: u64) -> io::Result<()> {
         let (dir, stem, extension) = self.parts();
         let name = |ms| dir.join(format!("{stem}-{}{extension}", time_in_name(ms)));
-        // Two files can be filled within a millisecond.
+        // Use the first time whose name is free, because two files can be filled within a millisecond.
         let old = (now_ms..).map(name).find(|old| !old.exists());
         fs::rename(&self.path, old.ok_or(io::ErrorKind::AlreadyExists)?)?;
 
@@ -177,12 +177,13 @@ fn open_log(path: &Path) -> io::Result<(OpenLog, Chain)> {
         line.clear();
     }
 
-    // The process may have ended while it wrote a line.
+    // End an incomplete last line, which remains if the process ended while it wrote that line.
     if last.last().is_some_and(|byte| *byte != b'\n') {
         file.write_all(b"\n")?;
     }
 
-    // The hash in the end file takes precedence, so that the next line reveals if the log was truncated meanwhile.
+    // Continue from the hash in the end file rather than from the last line. If the log was truncated while it was
+    // closed, the next line then names a missing line, which reveals the truncation.
     let chain = match noted {
         Some(noted) => noted,
         None if last.is_empty() => Chain::default(),
@@ -209,7 +210,7 @@ mod tests {
         let mut files: Vec<PathBuf> =
             fs::read_dir(dir).expect("a directory").map(|it| it.expect("one").path()).collect();
         files.retain(|path| !path.ends_with(".audit.log.end"));
-        // The file in use is the newest.
+        // Sort by age. The file in use, which has no time in its name, is the newest.
         files.sort_by_key(|path| (path.ends_with("audit.log"), path.clone()));
         files
     }

@@ -29,7 +29,7 @@ const PARTS_MAX: u64 = 10_000;
 const RETRIES: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PART_TIMEOUT: Duration = Duration::from_secs(300);
-/// The length limit for error messages of the store, which become part of the status.
+/// The length limit for error messages of the store, which become part of the backup status that the API reports.
 const MESSAGE_CHARS_MAX: usize = 300;
 
 /// A client for one bucket and prefix. Its methods block, and do all their work on the calling thread.

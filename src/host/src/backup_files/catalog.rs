@@ -12,7 +12,8 @@ pub const EXTENSION: &str = ".quilt";
 pub const SCHEDULED: &str = "scheduled";
 pub const DAY_SECONDS: u64 = 86_400;
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
-/// How many backups are kept for each reason other than the schedule, such as `manual`.
+/// How many backups are kept for each reason other than `scheduled`. A backup's *reason* is the word in its file name
+/// that says why it was taken, such as `manual`.
 const KEEP_OTHERS: u16 = 3;
 
 /// Returns the file name of a backup: `TIME_CONTROLPLANE_EPOCH_REASON.quilt`. The epoch is a number that rises each
@@ -46,8 +47,9 @@ pub(crate) fn parse_names(files: impl IntoIterator<Item = (String, u64)>) -> Vec
 
 /// Returns the backups to delete. Both `all` and the result are sorted with the oldest first.
 ///
-/// Only days and weeks that have a backup count, so nothing expires while no backups are taken. The newest backup up to
-/// `now` always stays. Backups dated after `now`, by a clock that was ahead, do not displace it.
+/// The schedule keeps the most recent backups, and the newest backup of each of a number of days and weeks. Only days
+/// and weeks that have a backup count, so nothing expires while no backups are taken. The newest backup up to `now`
+/// always stays. Backups dated after `now`, by a clock that was ahead, do not displace it.
 pub fn select_expired(all: &[StoredBackup], schedule: &Schedule, bytes_max: u64, now: u64) -> Vec<StoredBackup> {
     let (past, future) = all.split_at(all.partition_point(|backup| backup.taken_at <= now));
 
@@ -111,7 +113,8 @@ mod tests {
         }
     }
 
-    /// Sixty days of hourly backups end on a Sunday.
+    /// Takes hourly backups for sixty days, the last of which is a Sunday, and checks which ones the default schedule
+    /// keeps.
     #[test]
     fn hours_days_and_weeks_are_kept() {
         let mut all = vec![backup(0, "manual", 1)];

@@ -119,7 +119,8 @@ impl<S: Store> Store for Paced<S> {
         self.0.scan_uncached(family, from, to, &mut |key, value| {
             if self.count(key.len() + value.len()).is_ok() { visit(key, value) } else { Step::Stop }
         })?;
-        // A cancellation stops the scan without an error, so report it here.
+        // If the backup work was cancelled, the closure above has stopped the scan without an error. Counting zero
+        // bytes returns that error.
         self.count(0)
     }
 

@@ -48,11 +48,11 @@ pub fn measure_disk(dir: &Path) -> io::Result<(u64, u64)> {
     Ok((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
 }
 
-/// Fails if writing `bytes` would bring the disk near its reserve, at which the control plane refuses writes. `disk` is
-/// the result of [`measure_disk`].
+/// Fails if writing `bytes` would bring the disk near its *reserve*: the amount of free space below which the control
+/// plane refuses writes. `disk` is the result of [`measure_disk`].
 pub fn require_room(disk: (u64, u64), bytes: u64) -> anyhow::Result<()> {
     let (free, total) = disk;
-    // The reserve is at most two thirds of a small disk. A backup leaves it free with a margin of a quarter.
+    // The reserve is at most two thirds of a small disk. After the backup, 1.25 times the reserve must still be free.
     let needed = bytes.saturating_add(DISK_RESERVE_BYTES.min(total / 3 * 2) / 4 * 5);
 
     let free_mib = free >> 20;

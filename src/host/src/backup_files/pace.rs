@@ -10,12 +10,12 @@ use tokio_util::sync::CancellationToken;
 
 /// The first bytes of a backup are not throttled, because a small backup costs too little to matter.
 const UNPACED_BYTES: usize = 32 << 20;
-/// The working time between two pauses, which is shorter than a client's write takes.
+/// The working time between two pauses. It is shorter than the time that a client's write request takes.
 const SLICE: Duration = Duration::from_micros(500);
 /// A pause is this many times as long as the work before it.
 const PAUSE_FACTOR: u32 = 3;
-/// The longest pause. If a step took so long that its pause would exceed this, the step was not working all that time,
-/// but waiting for the network or for a CPU.
+/// The longest pause. If the work since the last pause took so long that the next pause would exceed this, the thread
+/// was not working all that time, but waiting for the network or for a CPU.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The nice value of a throttled thread. It gives a tenth of the weight of other threads, so that a backup finishes
 /// even on a host that is always busy.
@@ -29,8 +29,8 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Runs `work` on a new thread, because a thread cannot undo the lowering of its priority. Dropping the future
-    /// cancels the work.
+    /// Runs `work` on a new thread. A pooled thread would not do, because throttling lowers the thread's priority, and
+    /// a thread cannot undo that. Dropping the future cancels the work.
     pub async fn run<T: Send + 'static>(
         work: impl FnOnce(&Self) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
@@ -47,7 +47,7 @@ impl Pace {
     pub fn count(&self, bytes: usize) -> io::Result<()> {
         let (total, since) = &mut *self.progress.lock();
         if *total < UNPACED_BYTES && *total + bytes >= UNPACED_BYTES {
-            // If the priority cannot be lowered, the pauses still throttle the work.
+            // Lower the thread's priority. A failure is ignored, because the pauses still throttle the work.
             let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
         }
 

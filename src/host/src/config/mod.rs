@@ -45,7 +45,7 @@ impl Role {
     }
 
     /// Returns the environment variable for a key. Agents have their own prefix, because `QUILTD_ADDRESS` and
-    /// `QUILTD_NAME` mean something else.
+    /// `QUILTD_NAME` already belong to flags of other commands.
     pub fn variable(self, key: &str) -> String {
         let prefix = if self == Self::Server { "QUILTD" } else { "QUILTD_AGENT" };
         format!("{prefix}_{}", key.to_uppercase().replace('-', "_"))
@@ -211,7 +211,8 @@ impl Settings {
     /// Returns the keys whose values differ in `other`.
     pub(crate) fn changed_keys<'a>(&'a self, other: &Self) -> Vec<&'a str> {
         let changed = self.all.iter().zip(&other.all).filter(|(one, two)| one.arguments() != two.arguments());
-        // `join-token-file` matters only at the first start, after which `quiltd setup` removes it.
+        // A change of `join-token-file` is not reported. The setting matters only at the first start, after which
+        // `quiltd setup` removes it.
         changed.map(|(setting, _)| setting.key()).filter(|key| *key != "join-token-file").collect()
     }
 }

@@ -35,7 +35,8 @@ impl ApiAddresses {
             self.has_clusters = !clusters.is_empty();
 
             // The number of Service ranges is limited, but concurrent requests, or clusters that are brought back after
-            // their deletion, can exceed the limits. In that case the addresses of the older clusters are included.
+            // their deletion, can exceed the limits. Sort by age, so that the older clusters' addresses are then the
+            // ones that are included.
             clusters.sort_by_key(|cluster| cluster.created_at);
             let ranges = clusters.iter().map(|cluster| (cluster.tenant_id.as_str(), cluster.service_cidr.as_str()));
             let addresses = directory::limit_service_ranges(ranges).into_iter().filter_map(api_address);
@@ -64,7 +65,8 @@ pub(super) fn note(paths: &ReplicaFiles, addresses: &BTreeSet<String>) -> anyhow
 
 /// Returns the names of the serving certificate without the noted addresses.
 pub fn read_other_names(paths: &ReplicaFiles) -> anyhow::Result<Vec<String>> {
-    // The file is read before and after the certificate, because a renewal may be changing both.
+    // Read the noted addresses both before and after the certificate, and remove both sets, because a renewal may be
+    // changing the two files right now.
     let before = read_noted(paths)?;
     let mut names = validity::names(&files::read(&paths.serving().0)?)?;
     let after = read_noted(paths)?;

@@ -83,8 +83,8 @@ pub fn load(data_dir: &Path, id: ReplicaId, own_names: Vec<String>) -> anyhow::R
     root_key::check_identity(data_dir)?;
     let wanted = Wanted { own: own_names, ..Wanted::default() };
 
-    // A failed renewal, as in a read-only directory, must not prevent the start: the current certificates may still be
-    // valid for long.
+    // A failed renewal, as in a read-only directory, is only logged. It must not prevent the start, because the current
+    // certificates may still be valid for a long time.
     if let Some(authorities) = authorities(&paths)? {
         let renewed = renewal::renew(&paths, id, (0, &wanted), validity::now(), Some((&authorities, Source::Local)));
         if let Err(error) = renewed {

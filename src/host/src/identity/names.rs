@@ -80,7 +80,8 @@ pub fn shared_in(paths: &ReplicaFiles) -> anyhow::Result<BTreeSet<String>> {
         return Ok(BTreeSet::new());
     }
 
-    // `quiltd init` of earlier releases wrote no such file. Its certificates have the replica's host and each `--name`.
+    // `quiltd init` of earlier releases wrote no file of shared names, so derive them from the certificate. It has the
+    // replica's host and each `--name`, and the names from `--name` count as shared.
     let first_replicas = identity::bootstrap(&paths.bootstrap())?.initial_cluster;
     let certificate = files::read(&paths.serving().0)?;
     if first_replicas.is_empty() || !validity::is_issued_by(&certificate, &files::read(&paths.serving_ca())?)? {
@@ -105,7 +106,8 @@ pub struct Wanted {
     pub own: Vec<String>,
     /// The shared names, from the replicated state. `None` keeps the current shared names.
     pub shared: Option<BTreeSet<String>>,
-    /// [The addresses that only Pods use](super::api_addresses). `None` keeps the current addresses.
+    /// The cluster IPs of the Service `kubernetes` in clusters with their own Service range, which only Pods use.
+    /// `None` keeps the current addresses.
     pub api_addresses: Option<BTreeSet<String>>,
 }
 

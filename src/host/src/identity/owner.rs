@@ -240,7 +240,8 @@ mod tests {
             assert!(error.contains("belongs to control plane plane (replica 1)\nhint: to join another"), "{error}");
         }
 
-        // Before its first start, it would ignore --join and bootstrap a second control plane by itself.
+        // A first replica that has never started is refused even with a token of its own control plane, because it
+        // would ignore `--join` and bootstrap a second control plane by itself.
         let own = fixture.token(&fixture.serving);
         assert!(refusal(owner(&dir).check_token(&own)).contains("leave out --join"));
 

@@ -5,7 +5,8 @@
 //! key. So a replica whose certificates expired while it was stopped needs no help from its peers. A replica also
 //! renews its certificates when the CAs are replaced, when an operator requests it, and when the wanted names change.
 //!
-//! *Shared names* are the DNS names and IP addresses that every replica has in its serving certificate.
+//! *Shared names* are the DNS names and IP addresses that every replica has in its serving certificate. They are
+//! *noted* (listed in a file), so that they can be told apart from the replica's *own* names, which are never removed.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -253,8 +254,8 @@ pub fn renew(
     // Changed names count as a request that is newer than any certificate.
     let serving_requested_at = if has_other_names { u64::MAX } else { requested_at };
     if let Some(old) = serving.read_if_due(serving_requested_at, now)? {
-        // Note both the old and the new names first. After a crash between these steps, no shared name then counts as
-        // one of the replica's own.
+        // Note both the old and the new shared names before replacing the certificate, and drop the old ones only
+        // afterwards. A crash in between then leaves no shared name that counts as one of the replica's own.
         names::note_shared(paths, &(&noted | &shared))?;
         api_addresses::note(paths, &(&noted_addresses | &addresses))?;
         serving.replace(&old, identity::serving_subject(&common_name, all), now)?;
@@ -306,7 +307,8 @@ impl CertificateFiles<'_> {
             }
         }
 
-        // The key file belongs to the replaced CA. The keys of the current CAs are in the replicated state.
+        // Delete the key file, which belongs to the replaced CA. The keys of the current CAs are in the replicated
+        // state.
         if key.exists() {
             std::fs::remove_file(key).with_context(|| format!("cannot delete '{}'", key.display()))?;
         }
@@ -322,8 +324,8 @@ impl CertificateFiles<'_> {
         let trusted = files::read(&self.authority.0)?;
         let pair = files::read_pair(&self.leaf)?;
 
-        // The leaf is followed by intermediate certificates that lead to earlier CAs, for as long as those CAs are
-        // trusted.
+        // A certificate is current if the current CA issued it, and if its file has one intermediate certificate for
+        // each earlier CA that is still trusted.
         let count = |pem: &str| pem.matches("BEGIN CERTIFICATE").count();
         let is_current = validity::issuer(&pair.certificate)? == validity::common_name(&trusted)?
             && count(&pair.certificate) == 1 + count(&validity::intermediates(&trusted)?);
@@ -358,7 +360,7 @@ impl CertificateFiles<'_> {
 mod tests {
     use super::*;
 
-    /// Earlier releases left out the address of the Service `kubernetes`.
+    /// A certificate of an earlier release lacks the address of the Service `kubernetes`. A renewal adds that address.
     #[test]
     fn a_missing_name_is_added() {
         let dir = std::env::temp_dir().join(format!("quiltd-renewal-{}", uuid::Uuid::new_v4()));

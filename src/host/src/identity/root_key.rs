@@ -67,7 +67,7 @@ impl KeyFile {
         match Roster::match_root_key(view, &self.key) {
             Ok(KeyMatch::Same) => Ok(true),
             Ok(KeyMatch::Other(expected)) => Err(self.refusal(expected.as_deref(), data)),
-            // A state that cannot be read is repaired, and checked then.
+            // An unreadable state is no error here. It is repaired elsewhere, and the key is checked after that.
             Ok(KeyMatch::Unknown) | Err(_) => Ok(false),
         }
     }

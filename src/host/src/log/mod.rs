@@ -105,8 +105,8 @@ fn build_text_layer<S, W>(writer: W) -> fmt::Layer<S, fmt::format::DefaultFields
 where
     W: for<'a> MakeWriter<'a> + 'static,
 {
-    // tracing reports a failed write with eprintln!, which panics when stderr itself fails: on a full disk, or after
-    // the terminal has closed.
+    // Do not report failed writes. `tracing` would do so with `eprintln!`, which panics when stderr itself fails: on a
+    // full disk, or after the terminal has closed.
     fmt::layer().log_internal_errors(false).with_writer(writer)
 }
 
@@ -118,8 +118,8 @@ where
     build_text_layer(writer).json().flatten_event(true).with_span_list(false).fmt_fields(SpanFields)
 }
 
-/// Whether an event may be logged. Below `info`, libraries log headers and bodies, which contain keys. So they may do
-/// that only if the configured directives name them.
+/// Whether an event may be logged. At `debug` and `trace`, third-party libraries log headers and bodies, which contain
+/// keys. So a library may log at those levels only if the configured directives name it.
 fn is_allowed(metadata: &Metadata<'_>) -> bool {
     let target = metadata.target();
     *metadata.level() <= Level::INFO
@@ -212,7 +212,8 @@ fn parse(directives: &str) -> Result<String, String> {
 
     let all: Vec<String> = directives.split(',').map(respell).filter(|directive| !directive.is_empty()).collect();
     for directive in all.iter().filter(|directive| !directive.contains(['[', ']'])) {
-        // `EnvFilter` would take a misspelled level for a module, and then log nothing else.
+        // Refuse a bare word that is neither a level nor a known module. `EnvFilter` would take a misspelled level for
+        // a module, and then log nothing else.
         let is_module = directive.contains("::") || is_among(PARTS, directive) || is_among(LIBRARIES, directive);
         let level = directive.split_once('=').map(|(_, level)| level).or_else(|| (!is_module).then_some(directive));
         if let Some(level) = level.filter(|level| !is_level(level)) {

@@ -20,7 +20,7 @@ pub fn text() -> String {
 
 struct Recent {
     written: u64,
-    /// The second ring has the lines below `info`, so that they cannot displace a warning.
+    /// The second ring has the `debug` and `trace` lines, so that they cannot displace a warning from the first ring.
     rings: [Ring; 2],
 }
 

@@ -1,13 +1,15 @@
 //! Chooses which node agents restart next during a *roll* (a rolling restart).
 //!
-//! Each tenant's agents restart in batches that double in size, and a batch starts when the previous one is back.
-//! Tenants advance independently, so one tenant's nodes cannot delay those of another.
+//! Each tenant's agents restart in batches that double in size, and a batch starts when the agents of the previous
+//! batch run again. Tenants advance independently, so one tenant's nodes cannot delay those of another. A roll that has
+//! stopped can be resumed, and each run of it is an *attempt*.
 
 use std::collections::BTreeMap;
 
 use quilt_api_types::restart::{Agent, AgentSteps, Roll, Stop};
 
-/// The most agents that restart at once, over all tenants. Every replica sends the batch to its peers once a second.
+/// The most agents that restart at once, over all tenants. The limit keeps the list of restarting agents small, because
+/// every replica sends that list to its peers once a second.
 const BATCH_MAX: usize = 64;
 /// An agent that stays ready but has not restarted this long after the request is skipped.
 const RESTART_TIMEOUT_MS: u64 = 120_000;
@@ -27,7 +29,8 @@ pub fn full_name(agent: &Agent) -> String {
 
 /// Whether an agent has restarted in any attempt of a roll.
 pub fn has_restarted(roll_id: u64, agent: &Agent) -> bool {
-    // The report is `ROLL.ATTEMPT` after a restart. After a refusal, a space and the reason follow.
+    // An agent reports the roll's ID and attempt as `ROLL.ATTEMPT` after a restart. If it has refused to restart, a
+    // space and the reason follow.
     agent.report.as_ref().is_some_and(|report| report.starts_with(&format!("{roll_id}.")) && !report.contains(' '))
 }
 

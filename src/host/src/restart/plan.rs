@@ -1,8 +1,9 @@
 //! The rules of a *roll* (a rolling restart) for replicas, as functions of the leader's status: in which order they
 //! restart, which are done, and when the next one may stop.
 //!
-//! Every replica keeps a copy of the restart state, which is the roll and the *hold* that keeps the feature level from
-//! rising. A replica has restarted when it reports another *instance*, the random ID of its process.
+//! Every replica keeps a copy of the restart state, which is the roll and the *hold*. The hold keeps the *feature
+//! level*, the version of the commands and formats that the replicas use, from rising. A replica has restarted when it
+//! reports another *instance*, the random ID of its process.
 
 use std::cmp::Ordering;
 
@@ -80,8 +81,8 @@ pub fn collect_state(status: &Status) -> RestartState {
     state
 }
 
-/// Marks as done the replicas that serve again after a restart of any kind, and those that were removed. Only the
-/// leader's own status counts.
+/// Marks as done the replicas that serve again after a restart of any kind, and those that were removed. Does nothing
+/// unless `status` comes from the leader.
 pub fn mark_restarted(roll: &mut Roll, status: &Status) {
     if status.leader != Some(status.id) {
         return;
@@ -162,12 +163,13 @@ pub struct Gate {
     target: Option<CatchUpTarget>,
 }
 
-/// The log index that all members must have applied before the next replica stops. It is fixed once for each turn,
-/// because under load the members never have the whole log.
+/// The log index that all members must have applied before the next replica stops. It is chosen once for each replica
+/// that is to stop, because under load the members would never catch up with a commit index that keeps rising.
 struct CatchUpTarget {
-    /// The roll's attempt, and the replica that is next.
+    /// What the index was chosen for: the roll's ID and attempt number as text, and the ID of the replica that stops
+    /// next.
     turn: (String, Option<u64>),
-    /// The leader's commit index at the moment when all members were back.
+    /// The leader's commit index when all members were first found healthy.
     committed_index: u64,
 }
 
@@ -202,7 +204,7 @@ pub fn may_raise_level(state: &RestartState, status: &Status) -> bool {
     let levels = status.feature_level.as_deref();
     status.leader == Some(status.id)
         && levels.is_some_and(|levels| levels.in_force < levels.highest_supported && levels.held_back_by.is_empty())
-        // Any member may be the only one that knows of a hold.
+        // Wait for a report from every member, because any member may be the only one that knows of a hold.
         && status.members.iter().all(|member| report_of(member).is_some())
         && !state.hold.is_held
         && !state.roll.as_ref().is_some_and(|roll| is_running(roll) && next_replica(roll).is_some())

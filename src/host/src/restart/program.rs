@@ -21,14 +21,15 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::plan::OLDEST_RELEASE_LEVEL;
 
-/// The time limit for checking the installed program. An agent sends no heartbeat meanwhile, and its node has to stay
-/// ready.
+/// The time limit for checking the installed program. It is short, because an agent sends no heartbeat during the
+/// check, and its node has to stay ready.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much of the output of a failed check is reported.
 const REASON_CHARS_MAX: usize = 600;
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
-/// The lowest feature level at which replicas restart one at a time. This release uses the features of this level even
-/// below it, whereas a replica of the previous release would not, so the two would behave differently.
+/// The lowest feature level at which a rolling restart into this release is allowed. This release uses the features of
+/// this level even while a lower level is in force, whereas a replica of the previous release would not, so replicas of
+/// the two releases would behave differently.
 const ROLLING_LEVEL_MIN: u32 = 2;
 
 static PATH: OnceLock<PathBuf> = OnceLock::new();
@@ -50,7 +51,7 @@ struct Version {
 }
 
 /// Returns the path by which this process was started. Symbolic links stay unresolved, since an upgrade may change
-/// them. The first call has to come before the file is replaced.
+/// them. The result is cached, and the first call has to come before an upgrade replaces the program's file.
 pub fn locate() -> &'static Path {
     PATH.get_or_init(|| {
         let called = PathBuf::from(std::env::args_os().next().unwrap_or_default());

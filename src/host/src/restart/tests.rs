@@ -214,7 +214,8 @@ fn list_batch(roll: &Roll) -> Vec<&str> {
     roll.agents.iter().flat_map(|steps| steps.batch.keys()).map(String::as_str).collect()
 }
 
-/// The first nodes belong to a tenant whose agents do not restart, and the last 20 to another tenant.
+/// The first `count` nodes belong to a tenant whose agents do not restart. The last 20 belong to another tenant, whose
+/// agents must all restart without delay.
 #[test]
 fn one_tenant_holds_up_no_other() {
     for (count, report, skipped, failure) in [

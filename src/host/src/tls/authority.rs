@@ -108,8 +108,8 @@ impl Authority {
     /// earlier CAs. It is valid for servers and for clients.
     pub fn sign(&self, subject: Subject<'_>, key: &impl PublicKeyData, now: u64) -> anyhow::Result<String> {
         let mut params = CertificateParams::default();
-        // By default the serial number is derived from the key, which a renewed certificate keeps. Some clients refuse
-        // two certificates of one issuer with the same number.
+        // Use a random serial number. By default it is derived from the key, which a renewed certificate keeps, and
+        // some clients refuse two certificates of one issuer with the same number.
         params.serial_number = Some(SerialNumber::from(uuid::Uuid::new_v4().as_bytes().to_vec()));
 
         params.distinguished_name.push(DnType::CommonName, subject.common_name);

@@ -41,7 +41,8 @@ impl Validity {
         self.issued_at() + LEAF_SECS / 3
     }
 
-    /// Whether the certificate must be renewed, because it is old or was not issued after `requested_at`.
+    /// Whether the certificate must be renewed, because it is old or was not issued after `requested_at`, the time at
+    /// which a renewal was last requested.
     pub fn is_due(self, now: u64, requested_at: u64) -> bool {
         now >= self.renewed_from() || self.issued_at() <= requested_at
     }

@@ -40,7 +40,7 @@ pub(super) async fn run(
     let mut restart = workers.restarts.watch_report();
 
     loop {
-        // A disk that hangs must not block a thread of the API.
+        // Measure on a blocking thread, because a disk that hangs must not block a thread of the API.
         let dir = data_dir.clone();
         let free_percent = tokio::task::spawn_blocking(move || disk_free_percent(&dir)).await;
 

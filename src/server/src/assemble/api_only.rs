@@ -36,7 +36,8 @@ pub fn run(options: ApiOnlyOptions) -> anyhow::Result<()> {
 async fn serve(options: ApiOnlyOptions) -> anyhow::Result<()> {
     let listen = options.listen;
     let acceptor = identity::acceptor(LiveCertificate::new(&options.serving)?);
-    // Clients that connect now wait until the first objects exist.
+    // Bind the port now, but accept only later, so that clients that connect early wait until the initial objects
+    // exist.
     let port = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
 
     let replica = Replica::memory(ReplicaId(1)).await;

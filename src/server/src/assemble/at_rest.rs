@@ -25,7 +25,8 @@ fn marker() -> String {
     STANDARD.encode(random)
 }
 
-/// Whether a file below `dir` contains any 12 consecutive bytes of `text`. Compression may break up the whole text.
+/// Whether a file below `dir` contains any 12 consecutive bytes of `text`. It looks for parts, because compression may
+/// break up the whole text.
 fn is_readable_in(dir: &Path, text: &str) -> bool {
     let parts: Vec<&[u8]> = text.as_bytes().windows(12).collect();
     let mut queue = vec![dir.to_owned()];

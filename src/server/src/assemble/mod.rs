@@ -50,7 +50,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 
     let result = serve_with_repairs(options, parsers.handle(), controllers.handle(), connections);
 
-    // Dropping a runtime would wait for a reconcile, which can take minutes.
+    // Shut the runtimes down with a timeout. Dropping them would wait for a running reconcile, which can take minutes.
     controllers.shutdown_timeout(SHUTDOWN_TIMEOUT);
     parsers.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result
@@ -79,7 +79,8 @@ fn serve_with_repairs(
                 tracing::warn!(%error, "data is corrupt: restarting the replica to repair it");
                 restarted = Some(std::time::Instant::now());
             }
-            // On a busy host, threads of the previous run may still have the log open.
+            // Retry after a restart for a repair, because on a busy host threads of the previous run may still have the
+            // log open.
             Err(error) if is_refused(error) && restarted.is_some_and(|since| since.elapsed() < REOPEN_TIMEOUT) => {
                 tracing::warn!(%error, "cannot open the data directory yet: retrying");
                 std::thread::sleep(REOPEN_INTERVAL);
@@ -95,8 +96,9 @@ fn is_refused(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| cause.downcast_ref().is_some_and(refusal) || cause.is::<HomeError>())
 }
 
-/// Starts the runtime of the controllers. One tenant can use half of the CPUs, which leaves the other half to
-/// connections. One more thread is always left for other tenants.
+/// Starts the runtime of the controllers, with a thread for every two CPUs and one extra thread. One tenant's
+/// controllers can use half of the CPUs, which leaves the other half for serving connections. The extra thread is
+/// always left for other tenants.
 fn start_controller_threads() -> std::io::Result<Runtime> {
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     let threads = cpus.div_ceil(2) + 1;

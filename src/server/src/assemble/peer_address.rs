@@ -40,7 +40,8 @@ pub(super) async fn check(peer: &PeerAddress, replica: &Replica, configured: &st
          right --peer-advertise"
     );
 
-    // Behind NAT, no replica's host has the address that its peers dial, but the replica still becomes ready.
+    // Report an address that this host lacks only if the replica has not become ready. Behind NAT, a host never has the
+    // address that its peers dial, and the replica works all the same.
     if let Some(lost) = describe_lost_address(id, known)
         && !is_ready
         && peer.advertise.is_none()

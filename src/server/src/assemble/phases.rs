@@ -60,8 +60,9 @@ pub(super) async fn serve(
     let peer_listener = ports::bind(options.peer.listen, "--peer-listen").await?;
 
     let hold = LevelHold::default();
-    // The *feature level* decides which features replicas may write to their data. With existing data, it rises only
-    // when `Restarts` allows it, since an earlier release may have to read that data again.
+    // Keep the *feature level*, which decides which features replicas may write to their data, from rising if the
+    // directory already has data: an earlier release may have to read that data again. `Restarts`, the worker for
+    // rolling restarts, lifts this hold.
     hold.set(!matches!(Home::identity_of(&options.data_dir), Ok(None)));
     let home = open_data_dir(options, &identity)?;
 
@@ -283,7 +284,8 @@ fn start_database_monitor(
     let monitor = DatabaseMonitor::new();
     tasks.spawn_until_stop(Arc::clone(&monitor).run(Arc::clone(&home.log), home.state.clone()));
 
-    // The API owns this closure. With a strong reference it would never be dropped, and would keep the databases open.
+    // The closure gets only a weak reference, because the API owns the closure. With a strong one, the API would never
+    // be dropped, and would keep the databases open.
     let weak_api = Arc::downgrade(api);
     let databases = Arc::clone(&monitor);
     api.add_metrics(move |registry| {

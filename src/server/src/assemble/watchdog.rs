@@ -7,7 +7,8 @@ use std::time::Duration;
 use quilt_host::signals::notify_systemd;
 use quilt_raft::{Contact, Replica};
 
-/// The timeout of systemd's watchdog, unless the unit sets `WatchdogSec`. A replica that can still stop itself does so sooner.
+/// The timeout of systemd's watchdog, unless the unit sets `WatchdogSec`. It is only a last resort: a failing replica
+/// that is still able to stop itself does so before this timeout.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a failed replica may take to shut down before the process aborts.
@@ -48,7 +49,8 @@ impl SystemdWatchdog {
         Self { timeout }
     }
 
-    /// Sends keep-alives while the threads of the API and of Raft run. A missing leader is no reason for a restart.
+    /// Sends keep-alives while the threads of the API and of Raft run. It also sends them while there is no leader,
+    /// which is no reason for a restart.
     pub(super) fn send_keep_alives(&self, replica: Replica) -> impl Future<Output = ()> + use<> {
         let interval = self.timeout / 6;
         async move {

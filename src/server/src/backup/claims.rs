@@ -34,7 +34,7 @@ impl ClaimAlarm {
     /// Runs rounds of the survey until the future is dropped, when the replica stops.
     pub(crate) async fn run(self: Arc<Self>, replica: Replica) {
         let read_clock = || replica.wall_ms() / 1_000;
-        // An error means that the replica stops.
+        // Ignore an error, which only means that the replica is stopping.
         let _ = replica.ready().wait_for(|ready| *ready).await;
 
         let mut survey = ClaimSurvey::new(TIME_PER_CLUSTER);

@@ -117,7 +117,7 @@ impl Backups {
         let replica = &self.api.replica;
         self.find_existing(Place::Disk).await;
 
-        // An error means that the replica stops.
+        // Ignore an error, which only means that the replica is stopping.
         let _ = replica.ready().wait_for(|ready| *ready).await;
         rehearsal::enter(&self.api, &self.data_dir).await;
 
@@ -132,7 +132,8 @@ impl Backups {
 
             let is_leader = matches!(*replica.leadership().borrow(), Leadership::Leader(_));
             let is_new_leader = self.progress.lock().note_leadership(is_leader, self.now());
-            // Another replica may have uploaded the backup of this period.
+            // A new leader, and a leader that is about to upload, first lists the target, because another replica may
+            // already have uploaded the backup of this period.
             let now = self.now();
             if (is_new_leader && settings.schedule.target.is_some()) || self.is_due(Step::Upload, now) {
                 self.find_existing(Place::Target).await;
@@ -145,7 +146,8 @@ impl Backups {
 
     async fn run_due_steps(&self, now: Now) {
         let due: Vec<Place> = EVERYWHERE.into_iter().filter(|place| self.is_due(place.step(), now)).collect();
-        // A backup that is being taken on request counts for this period.
+        // Start no scheduled backup while another job runs. That job may be a requested backup, which also counts as
+        // the backup of this period.
         let is_idle = || self.turn.try_lock().is_ok();
         if !due.is_empty() && is_idle() {
             let taken = self.take(catalog::SCHEDULED, due.clone()).await;

@@ -146,7 +146,8 @@ impl Progress {
         let waited = now.uptime.saturating_sub(*since);
         let age = outcome.taken_at.map_or(waited, |newest| now.wall.saturating_sub(newest));
 
-        // After a start, an old backup raises no alarm before the first attempt.
+        // Raise the alarm only after a failed attempt or a long wait, so that after a start an old backup raises none
+        // before the first attempt.
         let why = outcome.error.as_deref().or_else(|| (waited > limit).then_some("the next one is not finished"))?;
         (age > limit)
             .then(|| format!("no backup was {verb} for more than {}: {why}", duration_text(limit.cast_signed())))

@@ -44,7 +44,7 @@ impl Settings {
         Bucket::open(target, &credentials, pace.cancelled.clone())
     }
 
-    /// Returns the bucket, even if it is only read.
+    /// Returns the configured bucket, whether it is writable or read-only.
     pub(super) fn find_target(&self) -> Option<&Target> {
         self.schedule.target.as_ref().or(self.schedule.read_only_target.as_ref())
     }

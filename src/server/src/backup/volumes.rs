@@ -1,5 +1,6 @@
-//! [`VolumeStore`] gives the backups of PersistentVolumeClaims their storage. It keeps their restic repositories below
-//! `volumes/` in the backup bucket, and provides the secret from which the repositories' passwords are derived.
+//! [`VolumeStore`] gives the backups of PersistentVolumeClaims their storage. The backup program restic keeps its data
+//! in encrypted directories, its *repositories*. The store keeps them below `volumes/` in the backup bucket, and
+//! provides the secret from which the repositories' passwords are derived.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -73,9 +74,9 @@ impl VolumeStore {
         store
     }
 
-    /// Returns the secret, and stores it at its first use. It is derived from the root key, so a control plane that is
-    /// restored from a backup without the record gets the same passwords. The record preserves it when the root key is
-    /// replaced.
+    /// Returns the secret, and stores it in the replicated state at its first use. It is derived from the root key, so
+    /// a control plane that is restored from a backup taken before that use gets the same passwords. Storing it keeps
+    /// it unchanged when the root key is replaced.
     async fn read_secret(&self) -> anyhow::Result<Vec<u8>> {
         let replica = &self.api.replica;
         let root = &self.api.options.root_key;

@@ -20,7 +20,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
     font-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
     trusted-types lit-html; connect-src 'self'";
 
-/// The headers that affect the whole origin. A server behind `proxy` or an aggregated API must not set them.
+/// The headers that affect the whole origin. A server behind a `proxy` subresource or an aggregated API must not set
+/// them.
 const ORIGIN_WIDE_HEADERS: [&str; 9] = [
     "access-control-allow-origin",
     "access-control-allow-credentials",
@@ -54,8 +55,8 @@ enum Page {
     Info,
 }
 
-/// The port on which a request has arrived. A page fails over to the same port of other replicas, because a browser may
-/// trust the certificates of only one kind of port.
+/// The port on which a request has arrived. If its replica fails, the console in a browser switches to the same kind of
+/// port on another replica, because the browser may trust the certificates of only one kind of port.
 #[derive(Clone, Copy)]
 pub(crate) enum Port {
     Api,
@@ -168,7 +169,8 @@ fn answer_preflight(asked: &HeaderMap) -> Response {
 }
 
 /// Keeps a response from running as a page or affecting the origin, because tenants choose the content of logs and the
-/// headers of Pods' responses. API objects for clients other than browsers stay unchanged, which is nearly all traffic.
+/// headers of Pods' responses. JSON and protobuf responses to clients other than browsers, which are nearly all
+/// traffic, stay unchanged.
 fn sandbox_response(headers: &mut HeaderMap, is_browser: bool) {
     let media_type = headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     if is_browser {

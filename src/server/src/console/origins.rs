@@ -35,7 +35,7 @@ impl KnownOrigins {
     pub(crate) async fn follow(self: Arc<Self>, replica: Replica) {
         loop {
             let known = self.learn(&replica);
-            // A replica that starts may know no members yet.
+            // Ignore an empty result, because a replica that is starting may know no members yet.
             if !known.is_empty() && known != *self.by_replica.read() {
                 let file = self.file.clone();
                 let text = serde_json::json!(known).to_string();

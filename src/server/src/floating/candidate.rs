@@ -103,8 +103,8 @@ impl Candidate<'_> {
 
         stop.send_replace(true);
         if held.is_some() {
-            // Keep the address a little longer: clients can learn that their connections are closed only while it is
-            // here.
+            // Keep the address a little longer, because the packets that tell clients that their connections are closed
+            // can be sent only while this host has the address.
             sleep(REPORT_INTERVAL).await;
             self.release(interface).await;
             self.report(State::Unready).await;
@@ -128,8 +128,8 @@ impl Candidate<'_> {
             }
 
             let is_ready = self.floating.api.is_ready().await;
-            // If this process was suspended for longer than the address's lifetime, another replica may have the
-            // address.
+            // Do not count as the holder if the last renewal is older than the lifetime after which the kernel removes
+            // the address, as after this process was suspended. Another replica may have the address by now.
             let is_holding = || held.as_ref().is_some_and(|held| held.renewed.elapsed() < LIFETIME);
             let state = match is_ready {
                 true if is_holding() => State::Holding,

@@ -19,7 +19,8 @@ use super::arp::Arp;
 /// The kernel removes the address after this time unless it is renewed, so a dead or hanging process loses it.
 pub(super) const LIFETIME: Duration = Duration::from_secs(LIFETIME_SECS as u64);
 const LIFETIME_SECS: u32 = 2;
-/// As a /32, the address adds no route, and does not become the source of the host's own connections.
+/// The floating address is added as a /32, so that it adds no route, and does not become the source of the host's own
+/// connections.
 const PREFIX_LENGTH: u8 = 32;
 
 /// The address has another use, so no replica may take it.

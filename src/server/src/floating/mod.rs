@@ -172,8 +172,8 @@ impl FloatingAddress {
             choice.clone()
         };
 
-        // Confirm the leadership: a leader that is cut off must not keep a holder announcing the address against its
-        // successor's choice.
+        // Confirm the leadership before replying. Otherwise a leader that is cut off from the majority could keep
+        // naming its holder, which would go on announcing the address after a new leader has chosen another holder.
         self.api.replica.read(Consistency::Linearizable, QUERY_TIMEOUT).await.map_err(|error| error.to_string())?;
         Ok(choice)
     }

@@ -16,7 +16,8 @@ use quilt_proto::KeyPrefix;
 use quilt_raft::{Consistency, ReadError, Replica, View};
 use tonic::Status;
 
-/// A local read only waits while a replica catches up after its start.
+/// The time limit for a read of this replica's own state. Such a read waits only while the replica catches up after its
+/// start.
 const LOCAL_READ_TIMEOUT: Duration = Duration::from_millis(100);
 const LINEARIZABLE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of the cache. Operators have only a few keys.
@@ -70,7 +71,8 @@ impl Credentials {
         Ok(())
     }
 
-    /// Checks a key that this replica does not know: it may have been created a moment ago.
+    /// Checks a key that is not in this replica's own state against the latest state, because the key may have been
+    /// created a moment ago.
     async fn check_linearizable(&self, headers: &HeaderMap) -> Result<(), Status> {
         let unavailable = |error: ReadError| Status::unavailable(error.to_string());
         let view =
@@ -108,7 +110,8 @@ impl Cache {
     }
 }
 
-/// Returns the admin key, or `None` if it is unknown. A read-only key is refused, because values may be secrets.
+/// Returns the admin key, or `None` if it is unknown. A read-only admin key is refused even for reads, because the
+/// stored values may be secrets.
 fn authorize(presented: &PresentedKeys, view: &View) -> Result<Option<AdminKey>, Status> {
     match presented.authenticate_admin(view).map_err(|error| Status::unavailable(error.to_string()))? {
         Some((key, _)) if key.role == AdminRole::View => Err(Status::permission_denied(AdminKey::READ_ONLY.0)),

@@ -64,7 +64,8 @@ impl Fixture {
         }
 
         let response = self.kv.handle(request.body(Body::from(message)).expect("a request")).await;
-        // The status of a successful call follows the reply.
+        // Only a failed call has its status in the headers. That of a successful call is in the trailers, after the
+        // reply.
         Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())
     }
 

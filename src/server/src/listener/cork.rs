@@ -55,7 +55,8 @@ impl<S: AsyncWrite + Unpin> Cork<S> {
             let mut shared = self.0.lock();
             shared.is_corked = false;
             if shared.owes_flush || !shared.held.is_empty() {
-                // A full socket wakes this task again. A broken one fails the connection's next read or write.
+                // The result can be ignored. If the socket is full, it wakes this task again later. If it is broken,
+                // the connection's next read or write fails.
                 let _later = shared.poll_flush(context);
             }
             polled
@@ -79,7 +80,7 @@ impl<S: AsyncWrite + Unpin> Shared<S> {
         self.owes_flush = true;
         ready!(self.poll_release(context))?;
 
-        // An idle connection keeps no buffer.
+        // Free the buffer, so that an idle connection keeps none.
         self.held = BytesMut::new();
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
         self.owes_flush = false;
@@ -191,7 +192,8 @@ mod tests {
         }
     }
 
-    /// The reader also gets the last bytes, after which the connection writes nothing more.
+    /// A slow reader also gets the last held bytes, although the connection makes no further write that would flush
+    /// them.
     #[tokio::test]
     async fn a_slow_reader_gets_everything_in_order() {
         let (mut client, server) = tokio::io::duplex(1_000);

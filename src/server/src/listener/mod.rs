@@ -34,8 +34,8 @@ use crate::kv::Kv;
 use crate::multiplexed::Multiplexed;
 use crate::response_body::ResponseBody;
 
-/// The number of connections that may wait to be accepted. It is large because all nodes of a lost replica come at
-/// once. The kernel lowers it to `net.core.somaxconn`.
+/// The number of connections that may wait to be accepted. It is large because, when another replica fails, all nodes
+/// that used it reconnect at once. The kernel lowers it to `net.core.somaxconn`.
 pub(crate) const BACKLOG: u16 = u16::MAX;
 /// The most fields in an HTTP/1 header. hyper allocates room for all of them for each request.
 const HEADER_FIELDS_MAX: usize = 2_000;
@@ -43,7 +43,8 @@ const HEADER_FIELDS_MAX: usize = 2_000;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a shutdown checks that there is a leader. Without one no request can complete.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// This many checks in a row without a leader end the wait. They take longer than an election.
+/// After this many checks in a row without a leader, a shutdown stops waiting for requests. Together they take longer
+/// than an election.
 const LEADER_CHECKS_MAX: u32 = 4;
 /// How long an idle client may take to close its connection after it was asked to.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -199,8 +200,8 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
     drop(stop.wait_for(|stop| *stop).await);
 }
 
-/// Completes when there has been no leader for a while. Requests would wait for one in vain if the whole control plane
-/// is being stopped.
+/// Completes when there has been no leader for a while. A shutdown then stops waiting for requests in progress: if the
+/// whole control plane is being stopped, they will never get the leader that they need.
 async fn wait_until_leaderless(replica: &Replica) {
     let mut checks = 0;
     while checks < LEADER_CHECKS_MAX {

@@ -255,7 +255,7 @@ async fn floods_of_frames_end_their_connection() {
 
     for flood in [resets.collect::<Vec<u8>>(), endless.collect()] {
         let mut client = fixture.connect().await.expect("admitted");
-        // The server may have closed the connection before it has read all.
+        // Ignore a write error: the server may close the connection before it has read the whole flood.
         let _ = client.write_all(&[start(), flood].concat()).await;
         assert_eq!(goaway(client).await, Some(ENHANCE_YOUR_CALM));
 

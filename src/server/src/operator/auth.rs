@@ -89,7 +89,7 @@ impl Operator {
             return Ok(());
         }
 
-        // The key may be newer than this replica's state.
+        // Check an unknown key again in the latest state, because it may be newer than this replica's own state.
         match self.api.replica.read(Consistency::Linearizable, UNKNOWN_KEY_TIMEOUT).await {
             Ok(view) if presented.authenticate_admin(&view)?.is_some() => Ok(()),
             Ok(view) => Err(self.refuse_key(headers, &view)),

@@ -59,7 +59,7 @@ pub(super) async fn snapshot(
 
 fn stream_backup(revision: u64, length: u64, bytes: Box<dyn Read + Send>) -> Response {
     let (sender, receiver) = tokio::sync::mpsc::channel(CHUNKS_BUFFERED);
-    // Sending fails when the response has ended.
+    // When the response ends early, sending fails, which stops this task.
     tokio::task::spawn_blocking(move || split_chunks(bytes).try_for_each(|chunk| sender.blocking_send(chunk)));
 
     let mut response = Body::from_stream(tokio_stream::wrappers::ReceiverStream::new(receiver)).into_response();

@@ -16,7 +16,8 @@ use serde::de::DeserializeOwned;
 use super::refusal::Refusal;
 use super::{LINEARIZABLE_READ_TIMEOUT, Operator, join};
 
-/// The largest body has two certificate signing requests, of about a kilobyte each.
+/// The size limit of a body. The largest valid body is a join request, with two certificate signing requests of about a
+/// kilobyte each.
 const BYTES_MAX: usize = 64 << 10;
 
 /// The body of a request with a valid admin key.
@@ -109,7 +110,7 @@ mod tests {
             assert_eq!(answer.expect("an answer").status(), StatusCode::UNAUTHORIZED, "{path}");
         }
 
-        // The control plane has not stored its first admin key yet.
+        // The first admin key gets a 503 instead of a 401, because the control plane has not stored that key yet.
         for path in ["status", "replica-tokens"] {
             let request = Request::get(format!("/api/admin/{path}")).header("authorization", "Bearer qa_first");
             let answer = router.clone().oneshot(request.body(Body::empty()).expect("a request")).await;

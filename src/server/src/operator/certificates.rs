@@ -106,7 +106,7 @@ pub(super) async fn agents(
     let (view, _) = operator.viewer(&headers).await?;
     let ca = operator.api.options.serving_ca.sha256();
 
-    // With thousands of nodes this takes a while.
+    // Read on a blocking thread, because with thousands of nodes this takes a while.
     let read = tokio::task::spawn_blocking(move || agents_without(&view, &ca)).await;
     let read = read.map_err(|error| ReadError::Storage(error.to_string()))?;
     Ok(Json(read?))

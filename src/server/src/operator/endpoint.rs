@@ -25,7 +25,7 @@ const DEFAULT_PORT: u16 = 6443;
 /// Shows the shared names. This needs no credentials: tenants write kubeconfigs too, and every client sees the names in
 /// the certificate.
 pub(super) async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Endpoint>, Refusal> {
-    // An administrator sees a change at once, on any replica.
+    // For an administrator, read the latest state if there is a leader, so that any replica shows a change at once.
     let replica = &operator.api.replica;
     let is_admin = operator.presented_keys(&headers).authenticate_admin(&replica.own_view())?.is_some();
     let view = if is_admin && replica.is_led() { operator.viewer(&headers).await?.0 } else { replica.own_view() };

@@ -135,8 +135,9 @@ pub(super) async fn join(
             peer_certificate,
             serving_ca: authorities.serving.certificate,
             peer_ca: authorities.peer.certificate,
-            // The key is read after the replica was added to the stored list of replicas. So a rotation of the root key
-            // either waits for the new replica, or has already added the new key to `root`.
+            // Read the root key only now, after `roster.join` has added the replica to the stored list of replicas. A
+            // concurrent rotation of the root key then either waits for the new replica, or has already added its new
+            // key to the key ring `root`.
             root_key: root.text(),
             admin_key_sha256: operator.admin_key_sha256.clone(),
             shared_names,

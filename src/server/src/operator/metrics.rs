@@ -145,7 +145,8 @@ mod tests {
             let (name, rest) = row.strip_prefix("| `")?.split_once("` | ")?;
             Some((name, rest.split_once(" | ")?.0))
         });
-        // Some metrics need peers or requests. The tests with processes check that the manual has no others.
+        // Check only that each exported metric is in the manual, because some metrics appear only with peers or
+        // requests. The tests that start real processes check that the manual has no others.
         let documented: BTreeMap<_, _> = documented.collect();
         for (name, kind) in &declared {
             assert_eq!(documented.get(name), Some(kind), "{name}");

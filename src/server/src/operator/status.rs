@@ -59,7 +59,7 @@ pub(super) async fn status(
     let replica = &operator.api.replica;
     let document = match parameters.from {
         StatusSource::Local => None,
-        // The leader's status does not mention a removed replica.
+        // A removed replica shows its own status, because the leader's status does not mention it.
         StatusSource::Leader if replica.status().removed => None,
         StatusSource::Leader => leader_status(replica).await,
     };
@@ -114,15 +114,16 @@ pub(super) fn document(status: &Status) -> status::Status {
     document
 }
 
-/// Returns the leader's report on the backups of claims, or this replica's own if the leader has sent none.
+/// Returns the leader's report on the backups of PersistentVolumeClaims, or this replica's own if the leader has sent
+/// none.
 pub(super) fn find_claim_backups(document: &status::Status) -> Option<&ClaimBackups> {
     let find_report =
         |id| document.members.iter().find(|member| member.id == id)?.about.as_ref()?.claim_backups.as_ref();
     document.leader.and_then(find_report).or_else(|| find_report(document.id))
 }
 
-/// Returns the alarms that Raft does not raise itself, by kind. An election raises no alarm, because a replica counts
-/// as in contact during it.
+/// Returns the alarms that Raft does not raise itself, by kind. An election raises no alarm, because a replica still
+/// counts as having contact with a majority while the election lasts.
 pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'static str, Vec<String>)> {
     let id = status.id;
     let contact = status.contact;
@@ -295,7 +296,8 @@ mod tests {
         let named = r"claim db/data of cluster shop (id) has had no good backup for 3h: no bucket\u{1b}[2J";
         assert_eq!(alarms[1..], [named]);
 
-        // A fault of the replicas takes precedence in the summary, because clients wait on it for healthy replicas.
+        // A fault of the replicas takes precedence in the summary, because clients that wait for healthy replicas read
+        // the summary.
         assert!(document(&Status { has_conflict: true, ..status.clone() }).summary.starts_with("degraded: "));
 
         // A leader that has not sent this report does not hide the alarms.

@@ -26,8 +26,8 @@ const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The longest that a request waits until the limits of its user allow it again.
 const LIMITED_MAX: Duration = Duration::from_secs(120);
-/// How long a tenant's token for reads is valid. A token for writes gets the longest time, because credentials that are
-/// created with a token expire with that token.
+/// How long a tenant's token for reads is valid. A token for writes gets the longest lifetime that is allowed, because
+/// credentials that are created with a token expire with that token.
 const READ_TOKEN_TTL: Duration = Duration::from_secs(600);
 const WRITE_TOKEN_TTL: Duration = Duration::from_secs(86_400);
 /// The route of the status. Its response is the view of the replica that is asked, which need not be ready.
@@ -228,7 +228,8 @@ impl Session {
         new
     }
 
-    /// How long to wait before the next request, so that the rest of the limit lasts until it begins anew.
+    /// How long to wait before the next request, so that the requests that the rate limit still allows last until its
+    /// window ends.
     pub(crate) fn pause(&self) -> Duration {
         self.pause.get()
     }
@@ -237,8 +238,8 @@ impl Session {
         format!("/api/admin/tenants/{}/tokens", self.tenant)
     }
 
-    /// Returns the key for a request. The routes of tenants take no admin key, so a user who has only that gets a token
-    /// of [`Session::tenant`].
+    /// Returns the key for a request. The routes of tenants take no admin key, so for a user who has only an admin key,
+    /// this obtains a temporary token of [`Session::tenant`].
     async fn choose_key(&self, method: &Method, path: &str) -> anyhow::Result<Option<String>> {
         let key = self.connection.key(path)?;
         if !is_quilt_route(path) || !key.as_deref().is_some_and(|key| key.starts_with(ADMIN_KEY_PREFIX)) {
@@ -270,8 +271,8 @@ impl Session {
             *method == Method::GET || id.is_some() || path == self.tokens_path() || path.ends_with(RESTORE);
 
         let mut tried = Vec::new();
-        // One of these errors is returned if no replica serves the request. A refusal is preferred, since it says more
-        // than a failure to connect.
+        // If no replica serves the request, one of these is returned. A replica's error response (`refusal`) is
+        // preferred, since it says more than a failure to connect.
         let mut refusal = None;
         let mut failure = None;
         loop {

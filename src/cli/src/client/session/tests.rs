@@ -95,7 +95,7 @@ async fn a_request_is_repeated_only_if_that_is_safe() {
     }
 }
 
-/// A 503 has `Retry-After` and the headers of the limit, like a 429, but is not waited for.
+/// A 503 has `Retry-After` and the rate limit headers, like a 429, but the session fails at once instead of waiting.
 #[tokio::test]
 async fn a_503_of_all_replicas_is_an_error() {
     let (url, requests) = server("500 Internal Server Error", NO_LEADER).await;
@@ -104,7 +104,8 @@ async fn a_503_of_all_replicas_is_an_error() {
     assert_eq!(requests.load(Ordering::SeqCst), 1);
 }
 
-/// A command that polls slows down only when its rate limit runs out, and then reaches the end of the window.
+/// A command that polls slows down only when half of its rate limit is used. It then spreads the remaining requests
+/// until the end of the limit's time window.
 #[test]
 fn requests_are_spread_over_the_rest_of_the_window() {
     let now = jiff::Timestamp::from_second(1_000).expect("a time");

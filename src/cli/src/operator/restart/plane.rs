@@ -35,8 +35,8 @@ impl RestartClient<'_> {
         Ok(Status::clone(&status))
     }
 
-    /// Polls the leader's status until it shows no obstacle, since members report a second late. After `--timeout`,
-    /// returns the last status.
+    /// Polls the leader's status until `find_obstacle` finds nothing in it that prevents the command. One look is not
+    /// enough, because the members' reports lag by a second. After `--timeout`, returns the last status.
     pub(super) fn settled_status(self, find_obstacle: impl Fn(&Status) -> Option<String>) -> anyhow::Result<Status> {
         let started = Instant::now();
         loop {

@@ -123,7 +123,7 @@ fn parse_credentials(text: &str) -> anyhow::Result<(Credentials, Vec<usize>)> {
     Ok((Credentials { access_key_id, secret_access_key, session_token }, ignored))
 }
 
-/// Reads the CSV file that the console of AWS offers for a new key.
+/// Reads the CSV file that the web console of AWS offers for a new access key.
 fn parse_table(text: &str) -> Option<Credentials> {
     let [names, values] = text.lines().filter(|line| !line.trim().is_empty()).collect::<Vec<_>>()[..] else {
         return None;

@@ -159,7 +159,8 @@ impl Volume {
     async fn list_deleted(&self, namespace: Option<&str>, claim: Option<&str>) -> anyhow::Result<Catalog> {
         let query = [("namespace", namespace), ("claim", claim), ("deleted", Some("true"))];
         let bucket = list_backups(&self.scope.connection, &self.find_id().await?, &query).await?;
-        // Release 0.4.0 ignores the parameter `deleted`. It is recognised by its backups, which name no repository.
+        // Refuse a replica of release 0.4.0, which ignores the parameter `deleted`. Such a replica is recognised by the
+        // empty field `repository` in the backups that it lists.
         if bucket.backups.iter().any(|backup| backup.repository.is_empty()) {
             return refuse_earlier_release();
         }
@@ -182,8 +183,8 @@ impl Volume {
         let query = [("namespace", namespace), ("claim", claim)];
         match list_backups(&self.scope.connection, &self.find_id().await?, &query).await {
             Ok(bucket) => Ok(Catalog { bucket, kept_volumes }),
-            // The former volumes that are kept for claims can be listed without a bucket. A temporary failure stays an
-            // error, because the bucket may have backups.
+            // If the bucket cannot be listed, still show the former volumes that nodes keep for claims. A temporary
+            // failure stays an error, because the bucket may have backups.
             Err(error) if !kept_volumes.is_empty() && !exit::is_temporary(&error) => {
                 output::note(&format!("warning: backups are not listed: {}", exit::first_line(&error)));
                 Ok(Catalog { kept_volumes, ..Catalog::default() })
@@ -213,7 +214,7 @@ impl Volume {
         let cluster = self.scope.open_any().await?;
         let claim = Claim::new(&named.namespace, &named.claim);
 
-        // Without a bucket, listing the backups fails at once, so the node is not asked in vain.
+        // List the backups first. Without a bucket this fails at once, so the node is not asked in vain.
         let backups = claim.list_backups(&self.scope.connection, &cluster).await?;
         ensure!(verb == Verb::Take || !backups.is_empty(), Failure::NotFound(format!("{claim} has no backups")));
 

@@ -122,8 +122,8 @@ fn no_connection_is_refused_for_decades() {
         }
     }
 
-    // A certificate is valid from before its first use. So if a connection is accepted at the last time it is made, it
-    // was accepted at all earlier times too.
+    // Check each connection only at its first and its last time. A certificate is valid for one unbroken period, so the
+    // connection is then accepted at all times in between too.
     for ([roots, chain, name], (first, last)) in &connections {
         for now in [first, last] {
             assert_eq!(accepts(roots, chain, name, *now), Ok(()), "{name} on day {}", (now - start) / DAY);
@@ -153,7 +153,8 @@ fn a_retired_authority_is_not_trusted() {
     let second = successors(&first, now).expect("valid").expect("replaced");
     let retired = alone(&second).expect("valid").expect("replaced");
 
-    // Whether a client of the first, the second, or only the second CA accepts the replica.
+    // Returns whether each of three clients accepts the replica: one trusts the first CA, one both CAs, and one only
+    // the second CA.
     let accepted = || {
         let chain = files::read(&paths.serving().0).expect("readable");
         [&first, &second, &retired].map(|known| accepts(&known.serving.certificate, &chain, "localhost", now).is_ok())

@@ -30,8 +30,8 @@ impl StateFile {
         Self { path: home.dir().join("restart.json"), epoch: home.epoch() }
     }
 
-    /// Reads the state, and turns an operator's [`HOLD_FILE`] into a stored hold. An unreadable state also holds the
-    /// level.
+    /// Reads the state, and turns an operator's [`HOLD_FILE`] into a stored hold. If the state cannot be read, the
+    /// result has a hold too.
     pub(super) fn load(&self) -> RestartState {
         let mut state = self.read().unwrap_or_else(|error| {
             tracing::warn!(file = %self.path.display(), %error, "cannot read the file: holding the feature level");

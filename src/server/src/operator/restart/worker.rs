@@ -27,8 +27,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A random ID of this process, by which peers notice a restart. It is static because a repair reopens the replica
-/// within the same process, which must not count as a restart.
+/// A random ID of this process, its *instance*, by which peers notice a restart. It is static because a repair of
+/// corrupt data reopens the replica within the same process, which must not count as a restart.
 static INSTANCE: LazyLock<String> = LazyLock::new(|| uuid::Uuid::new_v4().to_string());
 
 pub(crate) struct Restarts {
@@ -69,7 +69,8 @@ impl Restarts {
         self.leave.notified().await;
     }
 
-    /// Returns the restart request for the agent of a node, if that agent is in the current batch.
+    /// Returns the restart request for the agent of a node, if that agent is in the batch that the roll is restarting
+    /// now.
     pub(super) fn request_for(&self, node: &str) -> Option<String> {
         let report = self.report.borrow();
         let roll = report.state.roll.as_ref().filter(|roll| roll.stopped.is_none())?;
@@ -164,7 +165,7 @@ impl Restarts {
                 }
             }
             None if status.leader == Some(id) => {
-                // With thousands of nodes, reading them all takes a while.
+                // Pause between two reads of all agents, because with thousands of nodes each read is expensive.
                 tokio::time::sleep(IDLE_INTERVAL).await;
                 let all = read_agents(self.api.replica.own_view()).await?;
                 agents::advance_batch(&mut roll, &all, self.api.replica.cluster_time_ms());

@@ -153,8 +153,9 @@ pub(super) fn find_backup<'a>(all: &'a [VolumeBackup], claim: &Claim, id: &str) 
     Ok(BackupChoice { backup, warnings: list_warnings(backup, &own) })
 }
 
-/// Returns the newest backup of a claim that is neither damaged nor taken by a copy of the control plane. Backups from
-/// an earlier namespace with the same name count only if the present namespace has none. `all` has the oldest first.
+/// Returns the newest backup of a claim that is neither damaged nor taken by a copy of the control plane (another
+/// control plane that was restored from its backup and uses the same bucket). Backups from an earlier, deleted
+/// namespace with the same name count only if the present namespace has none. `all` has the oldest first.
 pub(super) fn choose_backup<'a>(all: &'a [VolumeBackup], claim: &Claim) -> Option<BackupChoice<'a>> {
     let mut own = Vec::from_iter(all.iter().filter(|backup| claim.has_backup(backup)));
     if own.iter().any(|backup| !backup.is_of_earlier_namespace) {

@@ -48,8 +48,8 @@ impl DataSource {
         Self { cluster: cluster.to_owned(), limits: Some(limits) }
     }
 
-    /// Orders, for each claim of `target`, a backup of the original claim with the same name. `target` has no nodes
-    /// yet. Returns lines for the user about each claim.
+    /// Arranges for each claim of `target` that its first volume is filled from a backup of the original claim with the
+    /// same name. `target` has no nodes yet. Returns lines for the user about each claim.
     pub(crate) async fn take_along(
         &self,
         connection: &Connection,
@@ -72,8 +72,8 @@ impl DataSource {
         Ok(lines)
     }
 
-    /// Returns the backup for a claim and its warnings: the newest usable backup up to the claim's limit, or else the
-    /// first after it.
+    /// Returns the backup for a claim and its warnings: the newest usable backup up to the claim's time in `limits`, or
+    /// else the first usable one after that time.
     fn choose(&self, backups: &[VolumeBackup], claim: &Claim) -> Option<(VolumeBackup, Vec<String>)> {
         let limit = self.limits.as_ref().and_then(|limits| limits.get(claim)).copied().unwrap_or(u64::MAX);
         let own = backups.iter().filter(|backup| claim.has_backup(backup)).cloned();

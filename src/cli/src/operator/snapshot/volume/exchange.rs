@@ -108,7 +108,8 @@ impl<'a> Exchange<'a> {
             switch.push(ClaimSwitch { namespace: claim.namespace.clone(), claim: claim.name.clone(), volume });
         }
 
-        // Once this future has been polled, Ctrl-C completes it and no longer ends the process.
+        // Poll this future once to install its signal handlers. From then on, Ctrl-C completes it and no longer ends
+        // the process.
         let mut interrupted = std::pin::pin!(signals::termination());
         ensure!(interrupted.as_mut().now_or_never().is_none(), "interrupted");
         self.cluster.session.persist();

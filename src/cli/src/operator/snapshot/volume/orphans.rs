@@ -228,7 +228,7 @@ fn list_orphans(state: &ClusterState) -> Vec<Orphan> {
     let known = Vec::from_iter(state.volumes.values().filter_map(locate_directory));
     let mut orphans = Vec::new();
     for (node, object) in &state.nodes {
-        // A PersistentVolume may have been created for a directory after the node's report.
+        // Leave out the directories that have a PersistentVolume, which may have been created after the node's report.
         let mut directories = Reported::read(object).directories;
         directories.retain(|it| !known.iter().any(|(holder, handle)| holder == node && *handle == it.handle));
         orphans.extend(directories.into_iter().map(|directory| Orphan {

@@ -172,7 +172,7 @@ fn build_snapshot(state: &ClusterState) -> anyhow::Result<Snapshot> {
 
     for (name, object) in &state.nodes {
         let mut node = Node::read(&build_key("nodes", object)?, &build_record(object))?;
-        // Only a node that runs Quilt's agent, and not a kubelet, can fill a volume from a backup.
+        // Treat nodes that run a kubelet as cordoned, because only Quilt's agent can fill a volume from a backup.
         node.cordoned |= !node.labels.contains_key(AGENT) || !state.is_node_ready(name);
         snapshot.put_node(node);
     }

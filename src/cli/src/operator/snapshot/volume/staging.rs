@@ -92,7 +92,8 @@ impl NewVolume {
         let uid = uuid::Uuid::new_v4().to_string();
         let bytes = backup.and_then(|backup| backup.bytes).unwrap_or(0);
         let mut manifest = build_volume(state, claim, node, &format!("pvc-{uid}"), bytes);
-        // Between the stand-in and the real claim, the volume has no claim for a moment, and must not be deleted then.
+        // Protect the volume from deletion, because it has no claim for a moment between the stand-in and the real
+        // claim.
         field::set(&mut manifest, &["metadata", "annotations", KEEP_DELETED], "true");
 
         let source = backup.map(|backup| VolumeSource {
@@ -181,7 +182,7 @@ impl NewVolume {
         })
     }
 
-    /// Returns what the node is doing, or `None` once the volume is whole.
+    /// Returns what the node is doing, or `None` once the volume is completely filled.
     async fn read_progress(&self, cluster: &TenantCluster, waited: Duration) -> anyhow::Result<Option<String>> {
         let Self { claim, node, .. } = self;
         let volume = cluster.read_object(&self.path()).await?;
@@ -228,7 +229,8 @@ impl NewVolume {
     }
 
     async fn renew_lease(&self, cluster: &TenantCluster, waited: Duration) -> anyhow::Result<()> {
-        // The deadline counts from the start of the Job, which is a little earlier than the start of `waited`.
+        // Add `RENEWAL_INTERVAL` as a margin, because the deadline counts from the start of the Job, which is a little
+        // earlier than the start of `waited`.
         let change = json!({"spec": {"activeDeadlineSeconds": (waited + LEASE + RENEWAL_INTERVAL).as_secs()}});
         match cluster.patch_object(&self.job_path(), &change).await {
             Err(error) if exit::is_temporary(&error) => Ok(()),
@@ -265,8 +267,9 @@ impl NewVolume {
                 return Ok(true);
             }
 
-            // A request to switch the claim may still be in flight. That request writes the volume too, so either the
-            // switch or this deletion succeeds, but not both.
+            // Delete with the volume's resource version as a precondition, because a request to switch the claim may
+            // still be in flight. That request writes the volume too, so either the switch or this deletion succeeds,
+            // but not both.
             let deletion = async {
                 let change = json!({"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"]}, "spec": {POLICY: "Delete"}});
                 let changed = cluster.write_object(&Method::PATCH, &self.path(), &change).await?;
@@ -282,7 +285,7 @@ impl NewVolume {
     }
 }
 
-/// Completes when all volumes are whole, or one has failed.
+/// Completes when all volumes are completely filled, or one has failed.
 pub(super) async fn wait_until_filled(cluster: &TenantCluster, volumes: &[NewVolume]) -> anyhow::Result<()> {
     let staged = Vec::from_iter(volumes.iter().filter(|volume| volume.source.is_some()));
     let mut unfilled = Vec::from_iter(staged.iter().map(|volume| (*volume, ProgressNotes::default())));

@@ -1,4 +1,5 @@
-//! [`ClusterState`]: the objects that decide where the data of a claim can go, read once for a plan.
+//! [`ClusterState`]: the objects that decide on which node the data of a PersistentVolumeClaim (*claim*) can be, read
+//! once to plan a restore.
 
 use std::collections::BTreeMap;
 
@@ -73,8 +74,8 @@ impl ClusterState {
             || self.find_volume(claim).is_some_and(|volume| self.lacks_directory(volume))
     }
 
-    /// Whether the node of a claim has joined again since its volume was made, and no Pod has started with that volume since. A new
-    /// host reports no lost directory before a Pod asks for one.
+    /// Whether the node of a claim has joined again since its volume was made, and no running Pod uses that volume. The
+    /// node may then be a new host without the data, which reports the directory as lost only when a Pod asks for it.
     pub(super) fn is_on_new_host(&self, claim: &Claim) -> bool {
         let read_creation =
             |object: &Value| Timestamp::parse(field::text_or_empty(object, &["metadata", "creationTimestamp"]));
