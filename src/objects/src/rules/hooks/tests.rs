@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{UpdatedPart, of, prepare_for_create, prepare_for_update};
+use super::{UpdatedPart, for_kind, prepare_for_create, prepare_for_update};
 use crate::kinds::Kind;
 use crate::kinds::registry::registry;
 use crate::rules::hooks::scale;
@@ -12,7 +12,7 @@ fn kind(group: &str, version: &str, name: &str) -> &'static Kind {
 }
 
 fn defaulted(kind: &Kind, mut object: Value) -> Value {
-    (of(kind).defaults)(&mut object);
+    (for_kind(kind).defaults)(&mut object);
     object
 }
 
@@ -95,7 +95,7 @@ fn address_families() {
     ];
     for (spec, policy, families) in table {
         let mut service = defaulted(kind("", "v1", "Service"), json!({"spec": spec}));
-        (of(kind("", "v1", "Service")).finish)(&mut service, None);
+        (for_kind(kind("", "v1", "Service")).finish)(&mut service, None);
 
         assert_eq!(service["spec"]["ipFamilyPolicy"], json!(policy), "{spec}");
         assert_eq!(service["spec"]["ipFamilies"], families, "{spec}");
@@ -197,7 +197,7 @@ fn services() {
         services,
         json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}], "type": "LoadBalancer"}}),
     );
-    (of(services).finish)(&mut service, None);
+    (for_kind(services).finish)(&mut service, None);
 
     let spec = &service["spec"];
     assert_eq!(spec["ports"], json!([{"port": 80, "protocol": "TCP", "targetPort": 80}]));
@@ -213,13 +213,13 @@ fn services() {
     old["spec"]["ports"][0]["nodePort"] = json!(30080);
     let mut new =
         defaulted(services, json!({"spec": {"ports": [{"port": 80, "targetPort": 8080}], "type": "NodePort"}}));
-    (of(services).finish)(&mut new, Some(&old));
+    (for_kind(services).finish)(&mut new, Some(&old));
     assert_eq!(new["spec"]["clusterIP"], json!("10.96.0.9"));
     assert_eq!(new["spec"]["ports"][0]["nodePort"], json!(30080));
 
     let mut cluster_ip = old.clone();
     cluster_ip["spec"]["type"] = json!("ClusterIP");
-    (of(services).finish)(&mut cluster_ip, Some(&old));
+    (for_kind(services).finish)(&mut cluster_ip, Some(&old));
     assert!(cluster_ip["spec"]["ports"][0].get("nodePort").is_none());
 
     let external = defaulted(services, json!({"spec": {"type": "ExternalName", "externalName": "a.b"}}));
