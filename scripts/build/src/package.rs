@@ -28,7 +28,7 @@ impl PinnedFile {
 
         let mut curl = Command::new("curl");
         curl.args(["--fail", "--silent", "--show-error", "--location", "--create-dirs", "--retry", "1"]);
-        // A firewall may drop packets instead of refusing them.
+        // Set timeouts, because a firewall may drop packets instead of refusing them.
         curl.args(["--connect-timeout", "10", "--speed-limit", "1000", "--speed-time", "30"]);
         run(curl.arg("--output").arg(&package).arg(&url)).with_context(|| format!("cannot download {url}"))?;
 

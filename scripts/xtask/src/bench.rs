@@ -84,7 +84,7 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
         benchmark.arg("--upstream").arg(compare::install_upstream()?);
     }
 
-    // Without one of these flags, compare with any etcd that can be found.
+    // Unless `--etcd` or `--against` says what to compare with, use any etcd that can be found.
     if matches!(bench, Bench::Store(_) | Bench::Api(_)) && !has_flag("--etcd") && !has_flag("--against") {
         match etcd() {
             Ok(etcd) => {

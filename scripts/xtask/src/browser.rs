@@ -76,7 +76,8 @@ fn write_launchers(dir: &Path) -> Result<()> {
     std::fs::write(dir.join("fonts.conf"), FONTS)?;
 
     for (name, program) in PROGRAMS {
-        // Chromium executes itself again, so it is not enough to start it through the dynamic loader.
+        // Write the path of the unpacked dynamic loader into the program. Starting the program through that loader is
+        // not enough, because Chromium executes itself again.
         let mut patchelf = Command::new(&loader);
         patchelf.arg("--library-path").arg(root.join(&libraries)).arg(root.join("usr/bin/patchelf"));
         run(patchelf.arg("--set-interpreter").arg(&loader).arg(root.join(program)))?;

@@ -97,8 +97,8 @@ impl<'a> Run<'a> {
         let verdict = self.run_tests(&runner, tests, &Selection::All)?;
         let times = self.report(&runner, &verdict)?;
 
-        // The time of each test suite is compared with that of the median suite, which is too low if some tests did not
-        // run.
+        // Check the times only if all tests ran. The time of each test suite is compared with that of the median suite,
+        // and missing tests would make that median too low.
         if self.not_run.tests.is_empty() {
             suites::check_times(&times)?;
         }
@@ -149,7 +149,8 @@ impl<'a> Run<'a> {
     fn run_tests(&mut self, runner: &Runner<'_>, tests: Vec<Test>, selection: &Selection<'_>) -> Result<Verdict> {
         let mut selected: Vec<_> =
             tests.into_iter().filter_map(|test| Some((selection.demand(&test)?, test))).collect();
-        // Requested tests come first, so that their downloads are also at hand for the remaining tests.
+        // Sort the requested tests first. They may start large downloads, which the tests that run only if that takes
+        // no large download (`Demand::IfAtHand`) can then use too.
         selected.sort_by_key(|(demand, _)| Reverse(*demand));
         ensure!(!selected.is_empty(), "no test has such a name; --long selects among the long forms");
 
@@ -180,7 +181,8 @@ impl<'a> Run<'a> {
     /// Prints the times and the summary, and fails if a test has failed. Returns the times of the tests.
     fn report(&mut self, runner: &Runner<'_>, verdict: &Verdict) -> Result<Vec<Timing>> {
         let times = timing::read_record(&runner.record());
-        // The step's own measurement covers only processes that were waited for, so the sum of the tests can be higher.
+        // Report the sum of the tests' CPU times if it is higher than the step's own measurement, which misses
+        // processes that were not waited for.
         if let Some(step) = self.steps.0.iter_mut().find(|step| step.name == TESTS_STEP) {
             step.cpu_seconds = step.cpu_seconds.max(times.iter().map(|test| test.cpu_seconds).sum());
         }
@@ -273,7 +275,8 @@ fn find_changed_crates<'a>(workspace: &'a Workspace, changed: &[String]) -> BTre
         }
     }
 
-    // The simulation compiles the same sources, and is the only user of some.
+    // Lint `quilt-raft-simulated` too: it compiles the sources of `quilt-raft`, and is the only user of some of that
+    // code.
     if crates.contains("quilt-raft") {
         crates.insert("quilt-raft-simulated");
     }

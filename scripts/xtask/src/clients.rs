@@ -27,7 +27,8 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
         lists.extend(std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?);
     }
 
-    // The file `installed` has a copy of the lists that were installed last, which may come from another clone.
+    // Skip the installation if the file `installed`, a copy of the package lists that were installed last, equals the
+    // current lists. All clones of the repository share the cache, so the copy may come from another clone.
     let dir = cache::dir()?.join("clients");
     let installed = dir.join("installed");
     let _lock = cache::lock("clients")?;

@@ -56,7 +56,7 @@ fn download(work: &Path, packages: &[&str]) -> Result<()> {
 
     if run(Command::new("micromamba").arg("--version")).is_ok() {
         let mut micromamba = Command::new("micromamba");
-        // With --quiet it would not say why it fails.
+        // Do not pass `--quiet`, because micromamba would then not say why it fails.
         micromamba.args(["create", "--yes", "--override-channels", "--channel", "conda-forge"]);
         micromamba.arg("--root-prefix").arg(work.join("mamba")).arg("--prefix").arg(work.with_file_name("prefix"));
         return run(micromamba.args(packages));

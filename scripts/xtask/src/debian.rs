@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use quilt_build::cache;
 use quilt_build::command::run;
 
-/// The first release with packages that are new enough.
+/// The oldest release of Debian whose packages are new enough for the tests and benchmarks.
 pub(crate) const RELEASE: &str = "trixie";
 
 const DOWNLOAD: [&str; 3] = ["install", "--download-only", "--no-install-recommends"];
@@ -60,16 +60,16 @@ fn unpack(release: &str, settings: &[&str], download: &[&str], dir: &Path) -> Re
         "Dir::Etc::sourceparts=-".to_owned(),
         "Dir::Etc::preferencesparts=-".to_owned(),
         set("Dir::State::lists", "lists"),
-        // Installed packages must not influence the download.
+        // Give apt an empty list of installed packages, so that those of the system do not influence the download.
         set("Dir::State::status", "status"),
         set("Dir::Cache", "."),
         set("Dir::Cache::archives", "archives"),
-        // A firewall may drop packets instead of refusing them.
+        // Set a timeout, because a firewall may drop packets instead of refusing them.
         "Acquire::http::Timeout=20".to_owned(),
         // Do not download descriptions and icons.
         "Acquire::Languages=none".to_owned(),
         "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false".to_owned(),
-        // The directories belong to the current user, and apt's own user cannot write to them.
+        // Download as the current user, because apt's own user cannot write to the directories in `dir`.
         "APT::Sandbox::User=".to_owned() + &user(),
     ];
 

@@ -39,7 +39,8 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
 
     step(4, "kubectl");
     let mut dev = Command::new(&binary);
-    // `quiltd dev` works without kubectl, but the commands that it suggests do not.
+    // Only warn if kubectl cannot be installed: `quiltd dev` works without it, though the commands that it suggests do
+    // not.
     match kubectl::ensure() {
         Ok(kubectl) => {
             dev.env(kubectl::VARIABLE, kubectl);

@@ -219,7 +219,8 @@ fn check_imports(name: &str, text: &str) -> Vec<String> {
     for (number, line) in text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//")) {
         for prefix in ["crate::", &root] {
             for other in line.split(prefix).skip(1).flat_map(list_first_segments) {
-                // In an inline module, such as the file's tests, the same `super`s end one step short of the root.
+                // Count a path of `super`s only if it names a layer. In an inline module, such as the file's tests, the
+                // same number of `super`s ends one module below the root of the crate.
                 let starts_at_root = prefix == "crate::" || layers.contains(&other);
                 if starts_at_root && !allowed.contains(&other) && !is_root_item(other) {
                     errors.push(format!("{name}:{}: {own} must not import {other}, which is not below it", number + 1));

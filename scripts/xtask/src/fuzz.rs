@@ -72,7 +72,7 @@ fn build(workspace: &Workspace) -> Result<PathBuf> {
     Ok(workspace.locate_built("examples/libfuzzer"))
 }
 
-/// Adds the seeds to the corpus of each target, and returns the names of the targets.
+/// Adds the initial inputs (libFuzzer's seeds) to the corpus of each target, and returns the names of the targets.
 fn write_seeds(program: &Path, dir: &Path) -> Result<Vec<String>> {
     let output = Command::new(program).env("QUILTD_FUZZ_DIR", dir).output().context("cannot run the fuzzer")?;
     ensure!(output.status.success(), "cannot write the seeds: {}", String::from_utf8_lossy(&output.stderr));

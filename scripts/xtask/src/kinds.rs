@@ -48,7 +48,7 @@ pub(crate) fn run(workspace: &Workspace, _args: &Args) -> Result<()> {
     use anyhow::Context;
 
     let mut cargo = workspace.cargo();
-    // Arguments may be relative paths.
+    // Stay in the caller's directory, because the arguments may be relative paths.
     cargo.current_dir(std::env::current_dir().context("cannot determine the current directory")?);
     cargo.args(["run", "--locked", "--quiet", "--package", "xtask", "--features", "kinds", "--"]);
     Err(cargo.args(std::env::args_os().skip(1)).exec()).context("cannot run cargo")

@@ -33,7 +33,7 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    /// cargo-deny itself accepts entries without a reason.
+    /// Every ban and skip in `deny.toml` must give a reason. This test checks that, because cargo-deny itself does not.
     #[test]
     fn every_ban_and_skip_has_a_reason() {
         let (_, bans) = include_str!("../../../deny.toml").split_once("\n[bans]\n").unwrap();

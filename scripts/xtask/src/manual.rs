@@ -1,12 +1,13 @@
-//! Checks the manual as a whole: the length of each page, the two lists of pages, and that links also work on the site
-//! that mdBook builds from `docs/`.
+//! Checks the manual as a whole: the length of each page, the two lists of pages (`docs/README.md` and
+//! `docs/SUMMARY.md`), and that links also work on the site that mdBook builds from `docs/`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::citations::resolve;
 
-/// A page with more words has more than one topic. Code blocks and generated tables do not count.
+/// The most words that a page may have, since a longer page has more than one topic. Code blocks and generated tables
+/// do not count.
 const WORDS_MAX: usize = 2_500;
 
 /// The page that lists every flag. It is generated as a whole, and has no limit of words.
@@ -52,7 +53,7 @@ fn check_links(name: &str, text: &str, documents: &BTreeMap<&str, String>) -> Ve
     errors
 }
 
-/// Checks that the summary lists all pages, and that the index lists all but the decisions.
+/// Checks that `SUMMARY` lists all pages, and that `INDEX` lists all but the decision records in `docs/decisions/`.
 fn check_lists(documents: &BTreeMap<&str, String>) -> Vec<String> {
     let all: Vec<&str> = documents.keys().copied().filter(|name| name.starts_with("docs/")).collect();
     let pages: Vec<&str> = all.iter().copied().filter(|name| !name.starts_with("docs/decisions/")).collect();

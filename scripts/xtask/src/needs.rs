@@ -224,7 +224,8 @@ pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
 fn can_boot_hosts() -> bool {
     const CAP_NET_ADMIN: u64 = 1 << 12;
 
-    // procfs would reject the whole file if a sandboxed kernel leaves out an unrelated field.
+    // Parse the file by hand. The crate `procfs` would reject the whole file if a sandboxed kernel leaves out an
+    // unrelated field.
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap_or_default();
     if u64::from_str_radix(capabilities.trim(), 16).unwrap_or(0) & CAP_NET_ADMIN == 0 {
@@ -248,7 +249,8 @@ impl NotRun {
         self.tests.values().map(Vec::len).sum()
     }
 
-    /// Names each test in the command that would run it, which begins with `command`.
+    /// Returns a report of what was left out and why. It lists the tests as arguments of `command`, so that the user
+    /// can copy the line to run them.
     pub(crate) fn report(&self, command: &str) -> String {
         let mut text = String::new();
 

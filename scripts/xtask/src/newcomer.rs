@@ -79,7 +79,7 @@ fn fill_home(workspace: &Workspace, user: User, home: &Path) -> Result<()> {
     std::fs::create_dir(&sources)?;
     upgrade::unpack(workspace, "HEAD", &sources)?;
 
-    // The toolchain may be in a directory that only root can read.
+    // Copy the toolchain, because the original may be in a directory that only root can read.
     let sysroot = capture_output(workspace.command("rustc").arg("--print=sysroot"))?;
     let toolchain = home.join("rust");
     std::fs::create_dir(&toolchain)?;

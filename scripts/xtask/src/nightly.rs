@@ -66,8 +66,8 @@ impl Part {
     }
 
     fn run(self, workspace: &Workspace) -> Result<()> {
-        // Each task is a new `cargo xtask`, since some tasks replace their process, and builds replace this program's
-        // file.
+        // Run each task in a new `cargo xtask` process. Some tasks call `exec`, which would end this run, and a build
+        // may replace the executable of the running xtask.
         let run_task = |arguments: &[&str]| runner::check(workspace.cargo().arg("xtask").args(arguments));
         let seed = RandomState::new().hash_one(()) % 1_000_000_000;
 

@@ -13,11 +13,11 @@ use crate::catalogue::Test;
 use crate::runner::Verdict;
 use crate::suites;
 
-/// Among the tests without a cluster, a line of progress is printed once for this many tests.
+/// A line of progress is printed for every test that starts a quiltd cluster, but only once for this many other tests.
 const PROGRESS_INTERVAL: usize = 200;
 
 pub(crate) struct PlainRunner<'a> {
-    /// Makes the command that gets a test's command line as its arguments.
+    /// Makes the command that starts and watches one test. The test's command line is appended to it as arguments.
     pub(crate) supervisor: &'a (dyn Fn() -> Command + Sync),
     /// The directory for the output of running tests.
     pub(crate) scratch: &'a Path,
@@ -83,7 +83,7 @@ impl PlainRunner<'_> {
 
     /// Returns whether the test has passed.
     fn run_test(&self, test: &Test, log: &Path) -> Result<bool> {
-        // These are the longest limits of `.config/nextest.toml`.
+        // These timeouts equal the longest ones in `.config/nextest.toml`.
         let limit = if test.is_long { "60m" } else { "15m" };
         let output = File::create(log).with_context(|| format!("cannot create {}", log.display()))?;
 

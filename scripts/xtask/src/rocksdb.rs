@@ -19,8 +19,8 @@ pub(crate) fn prepare(workspace: &Workspace) -> Result<()> {
     Ok(())
 }
 
-/// Returns the variables with which cargo links a library that is compiled from the sources. They also work for earlier
-/// releases, and for builds outside the clone.
+/// Returns the environment variables with which cargo links a RocksDB that is compiled from its sources. The variables
+/// also work for builds of earlier releases of quiltd, and for builds outside this clone of the repository.
 pub(crate) fn ensure_compiled(workspace: &Workspace, target: Target) -> Result<Vec<Variable>> {
     if target.is_native() && !rocksdb::is_wanted() {
         return Ok(Vec::new());

@@ -16,7 +16,7 @@ use crate::{conda, features, javascript, rocksdb, supervisor, timing};
 /// The memory that two tests at once may need: one with a cluster and one with a browser.
 const BYTES_PER_TWO_THREADS: u64 = 1 << 30;
 
-/// The number of threads that the groups of `.config/nextest.toml` are made for.
+/// The most tests that run at once. The test groups in `.config/nextest.toml` are sized for this number.
 const THREADS_MAX: usize = 4;
 
 /// How many names of tests go into one filter of nextest. Linux limits one argument of a program to 128 KiB.
@@ -177,7 +177,7 @@ impl<'a> Runner<'a> {
 
         let verdict = self.run_nextest(&arguments, &self.declare(tests, downloads)?)?;
 
-        // A mistake in the filters would silently leave tests out.
+        // Check that every selected test has run, because a mistake in the filters would silently leave tests out.
         let count = timing::read_record(&self.record()).len();
         let is_complete = !verdict.has_passed || !more.is_empty() || count >= tests.len();
         ensure!(is_complete, "nextest has run only {count} of the {} selected tests", tests.len());
@@ -200,8 +200,8 @@ impl<'a> Runner<'a> {
         Ok(verdict)
     }
 
-    /// Writes the file that says which downloads each test has declared. Returns `downloads` and the variable with that
-    /// file.
+    /// Writes the file that says which downloaded programs, such as kubectl, each test has declared in its `#[ignore]`.
+    /// Returns `downloads`, the variables with the paths of those programs, and one more with the path of the file.
     fn declare(&self, tests: &[Test], downloads: &[Variable]) -> Result<Vec<Variable>> {
         let file = self.workspace.target_directory.join("test-declarations.json");
         supervisor::write_declarations(&file, tests)?;
@@ -227,7 +227,8 @@ impl<'a> Runner<'a> {
             // The backtrace of an error shows only the async runtime, so it is turned off. Panics still have
             // backtraces.
             ("RUST_LIB_BACKTRACE", "0".into()),
-            // A short run of kubectl spends a quarter of its time collecting garbage.
+            // Make Go programs collect garbage less often: a short run of kubectl would spend a quarter of its time on
+            // it.
             ("GOGC", "400".into()),
         ];
         Ok([variables, &common].concat())
@@ -258,8 +259,8 @@ pub(crate) fn selects_ignored(arguments: &[String]) -> bool {
     arguments.iter().any(|argument| argument.starts_with("--run-ignored"))
 }
 
-/// Returns how many tests run at once. Most tests with processes wait more than they compute, so there are two for each
-/// CPU.
+/// Returns how many tests run at once. Most tests that start processes wait more than they compute, so two tests run
+/// for each CPU.
 fn count_threads() -> usize {
     THREADS_MAX.min(2 * memory::count_jobs(BYTES_PER_TWO_THREADS))
 }

@@ -325,7 +325,7 @@ pub(crate) fn report(tests: &[Timing]) -> String {
     text
 }
 
-/// Checks that every name in the tables is that of a test of the gate.
+/// Checks that every pattern of test names in `SUITES`, `SAMPLES` and `PAGES` matches a test of the gate.
 pub(crate) fn check_names(tests: &[Test]) -> Result<()> {
     let tests: Vec<String> = tests.iter().filter(|test| !test.is_long).map(Test::full_name).collect();
 

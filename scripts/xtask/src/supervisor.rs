@@ -1,6 +1,6 @@
-//! `xtask run-test`, through which nextest and the plain runner start each test. It hides the downloads that the test
-//! has not declared in its `#[ignore]`, records the test's time, and fails the test if any of its threads or tasks has
-//! panicked.
+//! `xtask run-test`, through which each test is started, with or without nextest. It hides the downloaded programs,
+//! such as kubectl, that the test has not declared in its `#[ignore = "needs …"]`, records the test's time, and fails
+//! the test if any of its threads or async tasks has panicked.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -28,14 +28,14 @@ const UNDECLARED: &str = "/name-this-need-in-the-ignore-attribute-of-the-test";
 
 /// The tests that provoke a panic.
 const EXPECT_PANICS: [&str; 2] = [
-    // The simulation reports a panic as a broken rule, which is how it catches some of its planted bugs.
+    // The simulation tests plant bugs on purpose, and detect some of them by the panic that the bug causes.
     "simulation::simulation *",
     // In this test, an assertion of openraft stops the replica.
     "quilt-raft *::a_snapshot_of_another_history_is_not_installed",
 ];
 
-/// The marker that is written to the pipe after a test has ended. The end of the pipe may never come, since a child
-/// process of the test can keep it open.
+/// The marker that is written to the pipe of a test's standard error after the test has ended. The reader cannot wait
+/// for end-of-file instead, since a child process of the test can keep the pipe open.
 const END_OF_OUTPUT: &[u8] = b"\0end of the test\n";
 
 #[derive(Debug, clap::Args)]
@@ -47,7 +47,7 @@ pub(crate) struct Args {
     arguments: Vec<OsString>,
 }
 
-/// Writes which variables each of the tests may use.
+/// Writes, for each test, the environment variables with the paths of the downloads that it has declared.
 pub(crate) fn write_declarations(file: &Path, tests: &[Test]) -> Result<()> {
     let mut declared: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for test in tests {

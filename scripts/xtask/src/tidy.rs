@@ -155,7 +155,7 @@ fn check_manifest(root: &Path, package: &str, path: &Path) -> Result<Vec<String>
         errors.push(format!("{name}: has no [lints] workspace = true"));
     }
 
-    // The shims that inject faults need unsafe code. No other crate does.
+    // Exempt the crates of the cluster tests, whose shims need unsafe code to inject faults. No other crate needs it.
     if package.starts_with("cluster-tests") {
         return Ok(errors);
     }
@@ -170,7 +170,8 @@ fn check_manifest(root: &Path, package: &str, path: &Path) -> Result<Vec<String>
     Ok(errors)
 }
 
-/// Checks that the `clippy.toml` of each crate repeats the bans of the file at the root, which it replaces.
+/// Checks that the `clippy.toml` of each crate repeats the bans of the `clippy.toml` at the root. Clippy reads only the
+/// nearest of these files.
 fn check_crate_lints(root: &Path, files: &[String]) -> Result<Vec<String>> {
     let bans = |text: &str| -> BTreeSet<String> {
         let paths = text.split("path = \"").skip(1).filter_map(|rest| rest.split('"').next());

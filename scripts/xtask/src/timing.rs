@@ -77,8 +77,9 @@ fn list_processes() -> Vec<Process> {
 
 /// Returns the CPU time of a process and all its descendants in `processes`.
 ///
-/// The time of a child is added to its parent when the child ends. So `read` is called for each parent before its
-/// children. In the order of `/proc`, a child could come first, and would then be counted twice.
+/// When a child ends and its parent waits for it, the kernel adds the child's time to the parent's. So `read` is called
+/// for each parent before its children. In the order of `/proc`, a child could be read first, then end, and be counted
+/// again as part of its parent.
 fn add_up_tree(processes: &[Process], id: u32, read: &mut impl FnMut(u32) -> Option<Process>) -> f64 {
     let own = read(id).map_or(0.0, |process| process.cpu_seconds);
     let children = processes.iter().filter(|process| process.parent == id);
@@ -171,7 +172,8 @@ mod tests {
         assert!((add_up_tree(&tree, 2, &mut read) - 14.0).abs() < f64::EPSILON);
     }
 
-    /// Process IDs have wrapped around, so the child is listed first. It ends after some reads.
+    /// Process IDs have wrapped around, so the child is listed before its parent. The child ends after 0, 1 or 2 calls
+    /// of `read`.
     #[test]
     fn a_child_that_ends_is_never_counted_twice() {
         let child = Process { id: 5, parent: 900, cpu_seconds: 60.0 };

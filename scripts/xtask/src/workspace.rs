@@ -142,7 +142,8 @@ impl Workspace {
         self.target_directory.join("debug").join(name)
     }
 
-    /// Builds some targets with the default profile. The whole workspace decides on the features, as it does for the tests.
+    /// Builds some targets with the default profile. It selects the whole workspace, so that dependencies get the same
+    /// features as in the build of the tests.
     pub(crate) fn build(&self, targets: &[&str]) -> Result<()> {
         rocksdb::prepare(self)?;
         check(self.cargo().args(["build", "--locked", "--workspace"]).args(targets))
@@ -151,7 +152,7 @@ impl Workspace {
     pub(crate) fn cargo(&self) -> Command {
         let mut cargo = self.command(cargo_program());
 
-        // Cargo limits its jobs by the number of CPUs, but not by the memory.
+        // Limit cargo's jobs to what fits into the memory. Cargo itself considers only the number of CPUs.
         let jobs = memory::count_jobs(BYTES_PER_COMPILER);
         if jobs < memory::count_cpus() && std::env::var_os("CARGO_BUILD_JOBS").is_none() {
             cargo.env("CARGO_BUILD_JOBS", jobs.to_string());
@@ -164,8 +165,8 @@ impl Workspace {
         let mut command = Command::new(program);
         command.current_dir(&self.workspace_root);
 
-        // `cargo run` sets these variables for xtask. The build script of ring depends on them, so passing them on
-        // would rebuild ring and its dependents whenever a build by xtask follows a build by plain cargo.
+        // Remove the variables that `cargo run` has set for xtask. The build script of ring depends on them, so passing
+        // them on would rebuild ring and its dependents whenever a build by xtask follows a build by plain cargo.
         for (name, _) in std::env::vars_os() {
             if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
                 command.env_remove(name);
@@ -187,7 +188,7 @@ pub(crate) fn shown<'a>(root: &Path, path: &'a Path) -> std::path::Display<'a> {
 
 /// Whether a text matches a pattern in which `*` stands for any text.
 pub(crate) fn matches(pattern: &str, text: &str) -> bool {
-    // NUL takes the place of `?`, so that no character stands for a single one.
+    // Make NUL the wildcard for a single character, so that `?` has no special meaning.
     WildMatchPattern::<'*', '\0'>::new(pattern).matches(text)
 }
 

@@ -15,8 +15,9 @@ use super::Sources;
 use crate::memory;
 use crate::target::Target;
 
-/// Numbers of translation units, and how much memory the compiler takes for the largest one. Fewer units take less time in
-/// all, but more memory each: two compilers at once fit into 5 GB with the first, and into 3 GB with the second.
+/// The two ways to split the sources: the number of translation units, and how much memory the compiler takes for the
+/// largest unit. Fewer units take less time in all, but more memory each: two compilers at once fit into 5 GB with 6
+/// units, and into 3 GB with 12.
 const SPLITS: [(usize, u64); 2] = [(6, 2_200 << 20), (12, 1_400 << 20)];
 
 /// Parts of RocksDB that quiltd never calls, by the beginning of their paths. The linker drops unused code together
@@ -74,7 +75,8 @@ pub(super) fn compile(sources: &Sources, target: Target, scratch: &Path) -> Resu
 /// memory holds.
 fn split(processors: usize, free: Option<u64>) -> (usize, usize) {
     let [fewer, more] = SPLITS;
-    // With fewer than two units for each processor, some processors would soon be idle.
+    // Choose the smaller number of units only if it gives each processor two. Otherwise some processors would soon be
+    // idle.
     let suits = fewer.0 >= processors * 2 && free.is_none_or(|free| free >= fewer.1 * processors as u64);
     let (units, unit_bytes) = if suits { fewer } else { more };
     (units, memory::fit_jobs(processors, free, unit_bytes))

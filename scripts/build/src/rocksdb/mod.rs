@@ -65,12 +65,12 @@ fn locate_compiled(target: Target) -> Result<PathBuf> {
     let version = capture_output(Command::new(target.name_tool("g++")).arg("-dumpfullversion"));
     let version = version.context("RocksDB needs a C++ compiler: install it, or run ./scripts/dev")?;
 
-    // Raise the last number when the way of building changes.
+    // Raise the number after `lz4-` when the way of building changes, so that libraries in the cache are built again.
     Ok(cache::dir()?.join(format!("rocksdb-{VERSION}-{}-gcc{}-lz4-3", target.0, version.trim())))
 }
 
-/// Unless the cache `entry` has a library, lets `make` write one into a scratch directory, and then renames it into the
-/// entry.
+/// Unless the cache directory `entry` has a library, calls `make` to write one into a scratch directory, and then moves
+/// the library into `entry`.
 fn ensure_entry(entry: PathBuf, make: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let _lock = cache::lock("rocksdb")?;
     if entry.join(ARCHIVE).exists() {

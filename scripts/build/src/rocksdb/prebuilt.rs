@@ -12,8 +12,8 @@ use crate::command::run;
 use crate::package::PinnedFile;
 use crate::target::Target;
 
-/// The static libraries to merge. After a change, raise the number after `prebuilt` in the name of the cache entry. LZ4
-/// is missing here because the crate `lz4-sys` provides it.
+/// The static libraries to merge. After a change, raise the number after `prebuilt` in the name of the cache entry,
+/// which `ensure_any` in the parent module builds. LZ4 is missing here because the crate `lz4-sys` provides it.
 const LIBRARIES: [PinnedFile; 4] = [
     PinnedFile {
         package: "linux-64/rocksdb-11.8.1-h5280e37_1_default.conda",
@@ -52,7 +52,7 @@ pub(super) fn download(sources: &Sources, scratch: &Path) -> Result<()> {
     let mut script = format!("create {ARCHIVE}\n");
 
     for (number, library) in LIBRARIES.iter().enumerate() {
-        // A script of ar cannot have a plus sign in a name.
+        // Rename the library, because a script of ar cannot name a file with a plus sign, such as `libstdc++.a`.
         let name = format!("part{number}.a");
         std::fs::rename(library.download(scratch)?, scratch.join(&name))?;
         script += &format!("addlib {name}\n");

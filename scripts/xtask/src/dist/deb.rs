@@ -17,7 +17,7 @@ const FILES: [(&str, &str); 3] = [
 /// Writes the package into `out`, with `work` as scratch space. Returns the name of the file.
 pub(super) fn write_package(release: &Release, work: &Tree, out: &Tree) -> Result<String> {
     let Release { architecture, commit, .. } = release;
-    // Debian sorts a version with a tilde before the release, as a pre-release should be.
+    // Write a pre-release such as `1.0.0-rc1` with a tilde, because Debian sorts `1.0.0~rc1` before `1.0.0`.
     let version = release.version.replace('-', "~");
     let maintainer = describe_commit(&release.sources, "%cn <%ce>")?;
     let date = describe_commit(&release.sources, "%cD")?;

@@ -95,7 +95,8 @@ fn describe_image(release: &Release, layer_digest: &str) -> Result<Value> {
             "User": format!("{USER}:{USER}"),
             "Entrypoint": ["/usr/bin/quiltd"],
             "Cmd": ["server"],
-            // A replica refuses a directory that others can read, as the root of a volume usually is.
+            // Put the data in a subdirectory of the volume. A replica refuses a data directory that other users can
+            // read, and they can usually read the root of a volume.
             "Env": ["PATH=/usr/bin", format!("QUILTD_DATA_DIR=/{VOLUME}/data")],
             "Volumes": { format!("/{VOLUME}"): {} },
             "ExposedPorts": { "6443/tcp": {}, "7443/tcp": {} },

@@ -115,7 +115,7 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     std::fs::remove_dir_all(&work.0).with_context(|| format!("cannot remove {}", work.0.display()))?;
 
     out.write("SHA256SUMS", &capture_output(Command::new("sha256sum").current_dir(&out.0).args(&names))?)?;
-    // A signature from an earlier run would not match the new packages.
+    // Remove the signature of an earlier run, which would not match the new packages.
     let _ = std::fs::remove_file(out.path(SIGNATURE));
     if let Some(key) = &args.signing_key {
         sign(key, &out.path("SHA256SUMS"), &out.path(SIGNATURE))?;

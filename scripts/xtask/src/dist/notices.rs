@@ -17,7 +17,7 @@ use crate::workspace::{Workspace, shown};
 /// How the names of files with licences begin.
 const NAMES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE"];
 
-/// How many levels of subdirectories are searched for licences. Two reach the C libraries inside of crates.
+/// How many levels of subdirectories are searched for licences. Two levels reach the C libraries that crates bundle.
 const DEPTH: usize = 2;
 
 const GLIBC_LICENCES: [&str; 2] = ["/usr/share/doc/libc6/copyright", "/usr/share/common-licenses/LGPL-2.1"];
@@ -26,7 +26,8 @@ pub(super) fn collect_notices(workspace: &Workspace, target: Target, program: Pr
     let package =
         if target.is_native() { "libc-dev-bin" } else { &format!("libc6-dev-{}-cross", target.debian_name()?) };
     let glibc = capture_output(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", package]))?;
-    // A package for cross builds has a suffix after the version of its source package.
+    // Keep only the version of the source package: a package for cross builds appends a suffix that begins with
+    // `cross`.
     let glibc = glibc.split("cross").next().unwrap_or_default();
 
     let mut notices = format!(

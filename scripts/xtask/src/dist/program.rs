@@ -53,15 +53,17 @@ pub(super) fn build_static(workspace: &Workspace, target: Target, program: Progr
     cargo.args(["--locked", "--release", "--package", program.package(), "--bin", program.name(), "--"]);
     cargo.arg("-Ctarget-feature=+crt-static").arg(format!("-Lnative={}", archives.0.display()));
 
-    // The chaos tests resolve no names, and use the allocator of the C library.
+    // Only quiltd needs the changes to the static C library in `static_glibc.c`. The chaos tests resolve no host names,
+    // and use the allocator of the C library.
     if program == Program::Quiltd {
         cargo.args(["-Clink-arg=scripts/xtask/src/dist/static_glibc.c", "-Clink-arg=-Wl,--wrap=__libc_init_first"]);
     }
     if target == Target::ARM64 {
-        // jemalloc refuses a kernel whose pages are larger than it was built for. Pages on arm64 have 4, 16 or 64 KiB.
+        // Build jemalloc for pages of 2^16 bytes, because it refuses a kernel whose pages are larger than it was built
+        // for. Pages on arm64 have 4, 16 or 64 KiB.
         cargo.env("JEMALLOC_SYS_WITH_LG_PAGE", "16");
-        // For arm64, rustc links with GNU ld, which does not go back to earlier archives for the symbols that libstdc++
-        // needs.
+        // Name the C libraries again, as a group. For arm64, rustc links with GNU ld, which does not go back to earlier
+        // archives for the symbols that libstdc++ needs.
         cargo.arg("-Clink-arg=-Wl,--start-group,-lm,-lc,-lgcc_eh,-lgcc,--end-group");
     }
 

@@ -38,7 +38,7 @@ pub(super) fn ensure() -> Result<PathBuf> {
 
     eprintln!("Installing Debian {RELEASE} into {}: a few minutes, only once", root.display());
     let dir = Tree::create(dir)?;
-    // In a new mount namespace, the mounts of debootstrap end with it, even if it is interrupted.
+    // Run debootstrap in a new mount namespace, so that its mounts disappear when it exits, even if it is interrupted.
     let mut debootstrap = Command::new("unshare");
     debootstrap.args(["--mount", "debootstrap", "--variant=minbase", &format!("--include={PACKAGES}"), RELEASE]);
     run(debootstrap.arg(&root))
@@ -48,7 +48,7 @@ pub(super) fn ensure() -> Result<PathBuf> {
         symlink("/dev/null", root.join("etc/systemd/system").join(unit))
             .with_context(|| format!("cannot mask {unit}"))?;
     }
-    // debootstrap has copied these two files from the real machine.
+    // Remove the two files that debootstrap has copied from the real machine.
     run(Command::new("rm").current_dir(&root).args(["-f", "etc/hostname", "etc/resolv.conf"]))?;
 
     let programs = nodes::ensure()?;

@@ -72,7 +72,8 @@ pub(super) enum Resolved {
 }
 
 impl Packages {
-    /// Reads all packages of a repository. The name of the folder must be that of the repository.
+    /// Reads all packages in `folder`, a checkout of a Git repository of Kubernetes such as `k8s.io/api`. The folder
+    /// must be named like the repository (`api`), because its name becomes part of the package paths.
     pub(super) fn read(&mut self, folder: &Path) -> Result<()> {
         let repository =
             folder.file_name().and_then(|name| name.to_str()).context("a folder without a name")?.to_owned();
@@ -180,7 +181,8 @@ fn read_file(text: &str, package: &mut Package) {
     let mut lines = text.lines();
     let mut imports = HashMap::new();
     let mut comments: Vec<String> = Vec::new();
-    // The markers of a declaration may be in a separate comment above its own.
+    // Remember the comment block before the last empty line too, because the markers of a declaration may be there
+    // instead of in the comment directly above the declaration.
     let mut earlier: Vec<String> = Vec::new();
 
     while let Some(line) = lines.next() {

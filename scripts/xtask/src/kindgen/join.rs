@@ -291,7 +291,8 @@ impl Joiner<'_> {
                     },
                     None => default.to_owned(),
                 };
-                // Go writes zero values of non-pointer fields anyway, so they are no defaults.
+                // Ignore a default that is the zero value of a non-pointer field, because Go gives the field that value
+                // anyway.
                 if field.pointer || !matches!(json.as_str(), "\"\"" | "0" | "false") {
                     field.default = Some(json);
                 }
@@ -315,8 +316,8 @@ impl Joiner<'_> {
         }
     }
 
-    /// Checks the type of a field against its OpenAPI property, and copies the property's format and its ways of
-    /// merging.
+    /// Checks the type of a field against its OpenAPI property, and copies the property's format, map type, list type
+    /// and patch strategy.
     fn apply_openapi_attributes(&mut self, name: &str, property: &Value, field: &mut Field) {
         let text = |key: &str| property.get(key).and_then(Value::as_str);
         let seen = openapi_expression(property);

@@ -1,7 +1,8 @@
 //! The generator of `cargo xtask gen kinds`: combines the OpenAPI document, the Go types and the proto files of
 //! Kubernetes into the table of kinds in `quilt-objects`.
 //!
-//! It downloads nothing, and fails if a field is missing in one of the sources, unless the overrides list it.
+//! It downloads nothing, and fails if a field is missing in one of the three sources, unless the *overrides*, a
+//! hand-written file of exceptions and additions, list that field.
 
 mod emit;
 mod go;

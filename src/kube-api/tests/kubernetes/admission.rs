@@ -284,8 +284,8 @@ async fn only_allowed_urls_are_called() {
     assert_eq!(world.seen().await, Vec::<Value>::new());
 }
 
-/// The write of a CertificateSigningRequest's approval may be planned several times, and each plan would sign another
-/// certificate. So the webhook must be called only once, before the signing.
+/// The server may compute the transaction that stores a CertificateSigningRequest's approval several times, and would
+/// sign another certificate each time. So the webhook must be called only once, before the signing.
 #[tokio::test]
 async fn an_approval_is_reviewed_before_it_is_signed() {
     let world = Fixture::start().await;
@@ -368,7 +368,7 @@ async fn parameters_need_the_permission_to_read_them() {
     }
 }
 
-/// A policy comes before the webhooks, and again after they have changed the object.
+/// A mutating admission policy runs before the webhooks, and runs again after they have changed the object.
 #[tokio::test]
 async fn a_mutating_policy_is_reinvoked() {
     let world = Fixture::start().await;

@@ -25,8 +25,9 @@ const SERVICES: &str = "/api/v1/namespaces/default/services";
 const THINGS: &str = "/apis/example.com/v1/namespaces/default/things";
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// Answers discovery, a watch that never ends, a redirect and an upgrade. Any other request gets a description of
-/// itself as it has arrived.
+/// Acts as the aggregated server. Depending on the request, it answers with a watch that never ends, a redirect or a
+/// connection upgrade. Any other request gets JSON that reports the URI and the identity headers that have arrived, and
+/// that also serves as a discovery document.
 async fn answer(mut request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
     let uri = request.uri().to_string();
     let response = Response::builder();

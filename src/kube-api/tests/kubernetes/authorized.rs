@@ -22,7 +22,7 @@ const LONG: Duration = Duration::from_secs(10);
 const OWN: &str = "default";
 const OTHER: &str = "kube-system";
 
-/// The permission that a refusal names.
+/// The permission that a 403 response names as missing.
 #[derive(Debug)]
 struct Permission {
     verb: String,
@@ -86,7 +86,7 @@ impl Permission {
 
     /// Whether the permission covers the object of its resource with this namespace and name.
     fn covers(&self, namespace: &str, name: &str) -> bool {
-        // A Namespace counts as a part of itself.
+        // Treat a Namespace object as lying in the namespace of its own name.
         let own = if self.resource.split('/').next() == Some("namespaces") { name } else { namespace };
         (self.namespace.is_empty() || self.namespace == own)
             && (self.name.is_empty() || self.name == name || self.verb == "create" && !self.resource.contains('/'))
@@ -125,7 +125,8 @@ fn assert_covered(permission: &Permission, what: &str, object: &Value) {
     assert!(permission.covers(text("namespace"), text("name")), "{what} with {permission:?} reads {object}");
 }
 
-/// Sends a request without any permission, and again with exactly the permission that the refusal names.
+/// Sends a request without any permission, and again with exactly the permission that the 403 response names. Checks
+/// that the second request reads and changes only objects that this permission covers.
 async fn probe(plane: &Plane, kind: &Kind, user: &str, method: Method, path: &str, body: &Value) {
     let what = format!("{method} {path}");
     let refused = plane.call(request(user, &method, path, body)).await;
@@ -238,7 +239,7 @@ async fn probe_kind(plane: &Plane, kind: &Kind) {
     }
 }
 
-/// The kinds are tried in parts, which can run at the same time.
+/// The number of tests among which the kinds are divided, so that they can run at the same time.
 const PARTS: usize = 6;
 
 async fn probe_part(part: usize) {

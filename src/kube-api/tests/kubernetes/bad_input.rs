@@ -158,7 +158,7 @@ async fn unknown_fields() {
     assert!(silent.headers.get("warning").is_none());
 }
 
-/// The causes of an error name the invalid fields. Reserved fields cannot be set.
+/// The causes of an error name the invalid fields. An annotation that quiltd reserves for itself cannot be set.
 #[tokio::test]
 async fn invalid_objects_name_their_fields() {
     let plane = Plane::start().await;

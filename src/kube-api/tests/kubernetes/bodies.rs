@@ -1,4 +1,4 @@
-//! Tests requests whose bodies are large, slow or not wanted.
+//! Tests requests whose bodies are large, arrive slowly, or are not read because the request is refused.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -75,7 +75,7 @@ async fn credentials_are_still_valid_after_the_body() {
     assert!(plane.replica.own_view().get(&late).expect("read").is_none());
 }
 
-/// An authorized request whose body stalls gets a 408 with the time limits.
+/// An authorized request whose body stalls gets a 408 whose message states the time limits for bodies.
 #[tokio::test]
 async fn stalled_bodies_time_out() {
     let bodies = BodyLimits { pause: Duration::from_millis(20), ..BodyLimits::default() };
@@ -117,7 +117,7 @@ async fn responses_do_not_wait_for_the_whole_body() {
             continue;
         }
 
-        // The rest is received, and the connection can be used for the next request.
+        // The server reads the rest of the refused body, so the connection can be used for the next request.
         let rest = vec![b' '; length - 1];
         client.write_all(&rest).await.expect("sent");
         client.write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("sent");

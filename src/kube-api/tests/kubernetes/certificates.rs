@@ -70,8 +70,8 @@ async fn revoke(plane: &Plane, cluster: &str) {
     assert!(matches!(missing, RosterError::NoCluster(_)), "{missing}");
 }
 
-/// An approved request has its certificate at once. The certificate authenticates its user in its own cluster, and
-/// nowhere after its authority was deleted.
+/// An approved request has its certificate at once. The certificate authenticates its user only in the cluster that
+/// issued it, and not at all once that cluster's certificate authority for clients is deleted.
 #[tokio::test]
 async fn an_approved_request_opens_its_cluster() {
     let plane = Plane::start().await;

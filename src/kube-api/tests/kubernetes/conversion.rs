@@ -175,8 +175,8 @@ async fn stored_version(plane: &Plane, name: &str) -> Value {
     serde_json::from_slice::<Value>(&record.value).expect("JSON")["apiVersion"].clone()
 }
 
-/// Every verb works in both versions, and all objects are stored in one. Requests in the stored version call nothing, and a
-/// conversion is made once.
+/// Every verb works in both versions, and all objects are stored as `v1`. Requests in `v1` do not call the webhook, and
+/// a converted object is cached.
 #[tokio::test]
 async fn verbs_work_in_every_version() {
     let hook = Hook::start().await;
@@ -233,7 +233,8 @@ async fn verbs_work_in_every_version() {
     assert_eq!(plane.get(&format!("{V2}?labelSelector=x")).await.expect(200)["items"], json!([]));
 }
 
-/// Fields are owned under the names of the version that their manager uses.
+/// Server-side apply records each manager's fields by their names in the API version that the manager used, and still
+/// finds conflicts between managers that use different versions.
 #[tokio::test]
 async fn owners_of_different_versions_conflict() {
     let hook = Hook::start().await;
@@ -351,8 +352,8 @@ async fn slow_webhooks_delay_only_their_own_requests() {
         answer.expect(200);
     }
 
-    // No conversion of `b` is cached. A read at version 0 does not wait for the leader, so only the conversion can time
-    // out.
+    // Read `b`, whose conversion is not cached. With `resourceVersion=0` the read does not wait for the Raft leader, so
+    // only the conversion can time out.
     hook.set(Mode::Sleeps);
     let path = format!("{V2}/b?resourceVersion=0&timeout=1500ms");
     let answers = futures::future::join_all((0..SLOW_REQUESTS).map(|_| plane.get(&path))).await;
@@ -454,7 +455,8 @@ async fn a_clone_keeps_the_stored_version() {
     assert_eq!(plane.get(definition).await.expect(200)["status"]["storedVersions"], json!(["v1", "v2"]));
 }
 
-/// The control plane only connects to what its operator allows, and the refusal names the option.
+/// The control plane calls only the hosts that its operator allows with `--webhook-allow`, and the error names that
+/// flag.
 #[tokio::test]
 async fn other_hosts_are_not_called() {
     let hook = Hook::start().await;

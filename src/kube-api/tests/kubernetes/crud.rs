@@ -244,8 +244,8 @@ async fn missing_namespaces_and_objects() {
     plane.post(CONFIG_MAPS, &elsewhere).await.refusal(400, "BadRequest");
 }
 
-/// A request without a valid key gets a 401. A tenant gets the same 404 for another tenant's cluster and for one that
-/// does not exist, and a 403 for the built-in cluster.
+/// A request without a valid key gets a 401. A tenant gets the same 404 for another tenant's cluster and for a cluster
+/// that does not exist, and a 403 for the built-in cluster, which paths without `/clusters/{id}` address.
 #[tokio::test]
 async fn clusters_are_isolated() {
     let plane = Plane::start().await;
@@ -326,8 +326,9 @@ async fn objects_are_converted_between_versions() {
     assert_eq!(back["items"][0]["spec"]["targetCPUUtilizationPercentage"], 70);
 }
 
-/// The service account and the priority class of a new Pod must exist, and the class sets its priority. A Pod without
-/// either has priority 0, and stays on an unavailable node for the grace period of its cluster.
+/// The service account and the priority class of a new Pod must exist, and the class sets the Pod's priority. A Pod
+/// without a class has priority 0. A new Pod also gets tolerations that let it stay on an unavailable node for the
+/// grace period of its cluster, here 30 seconds.
 #[tokio::test]
 async fn service_accounts_and_priorities_of_pods() {
     let plane = Plane::start().await;
@@ -385,7 +386,8 @@ async fn service_accounts_and_priorities_of_pods() {
     assert_eq!(plane.put(&format!("{PODS}/c"), &sent).await.expect(200)["spec"], created["spec"]);
 }
 
-/// Creating or changing an object with fields that have no effect leads to warnings. Changing its status does not.
+/// Creating or changing an object with fields that quiltd accepts but does not implement leads to warnings. Changing
+/// its status does not.
 #[tokio::test]
 async fn warnings_about_fields_without_effect() {
     const MERGE: &str = "application/merge-patch+json";

@@ -35,7 +35,7 @@ fn database(name: &str) -> Value {
 }
 
 impl Plane {
-    /// Creates a definition and establishes it, like the controller.
+    /// Creates a CustomResourceDefinition, and sets its condition `Established` as a controller would.
     pub(crate) async fn define(&self, definition: &Value) {
         self.post(DEFINITIONS, definition).await.expect(201);
         self.establish(definition["metadata"]["name"].as_str().expect("a name")).await;
@@ -101,7 +101,8 @@ async fn a_resource_exists_as_long_as_its_definition() {
     assert!(watch.ends().await, "nothing can change any more");
 }
 
-/// Discovery and OpenAPI have a kind as long as it is served, with its present schema, and in its own cluster only.
+/// Discovery and OpenAPI list a custom kind as long as it is served, with its current schema, and only in the cluster
+/// that defines it.
 #[tokio::test]
 async fn documents_follow_the_definitions() {
     let plane = Plane::start().await;
@@ -404,7 +405,8 @@ async fn deleted_objects_have_the_defaults_of_today() {
     assert_eq!(event["object"]["spec"], json!({"size": 3}));
 }
 
-/// Defaults can make objects much larger than they are stored. Lists and watches send them in pieces, and send all.
+/// Defaults can make objects much larger than their stored form. Lists and watches then split the response into chunks
+/// of limited size, and still send every object.
 #[tokio::test]
 async fn large_defaults_are_sent_in_pieces() {
     let plane = Plane::defined().await;
@@ -431,7 +433,7 @@ async fn large_defaults_are_sent_in_pieces() {
     let list: Value = serde_json::from_slice(&all).expect("JSON");
     assert_eq!(names(&list).len(), 24);
 
-    // The eleventh object fills the first piece of the response.
+    // With this limit, the last object of the page is also the one that fills the first chunk of the response.
     let page = plane.get(&format!("{DATABASES}?limit=11")).await.expect(200);
     assert_eq!(names(&page).len(), 11);
     assert_eq!(page["metadata"]["remainingItemCount"], 13);

@@ -6,7 +6,7 @@ use crate::support::{CONFIG_MAPS, DEPLOYMENTS, PODS, Plane, config_map, deployme
 
 const MERGE: &str = "application/merge-patch+json";
 
-/// A finalizer keeps a deleted object until it is removed. Foreground and orphan deletion each add one.
+/// A deleted object stays until its finalizers are removed. Foreground and orphan deletion each add a finalizer.
 #[tokio::test]
 async fn finalizers_delay_the_removal() {
     let plane = Plane::start().await;
@@ -39,8 +39,8 @@ async fn finalizers_delay_the_removal() {
     assert_eq!(deleted["details"]["kind"], "deployments");
 }
 
-/// A Pod without a node is removed at once, with a Status that generated clients accept as a Pod. A bound one has a
-/// grace period.
+/// A Pod without a node is removed at once, and the response is a Status that generated clients can decode as a Pod. A
+/// Pod that is bound to a node has a grace period.
 #[tokio::test]
 async fn pods_have_a_grace_period() {
     let plane = Plane::start().await;
@@ -67,8 +67,8 @@ async fn pods_have_a_grace_period() {
     plane.get(&path).await.refusal(404, "NotFound");
 }
 
-/// Client libraries name a media type and decode what Kubernetes sends: the deleted object for some kinds, and a Status
-/// for other kinds. A client that names no media type gets a Status for all kinds.
+/// Client libraries name a media type in `Accept`, and expect what Kubernetes answers to a deletion: the deleted object
+/// for some kinds, and a Status for other kinds. A client that accepts `*/*` gets a Status for all kinds.
 #[tokio::test]
 async fn deleted_objects_are_returned() {
     let plane = Plane::start().await;

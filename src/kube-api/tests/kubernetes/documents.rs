@@ -43,7 +43,8 @@ async fn version_health_and_discovery() {
     assert_eq!(known.bytes.len(), 0);
 }
 
-/// The index has the URLs of the documents with their hashes, so that clients can cache them for ever.
+/// The index at `/openapi/v3` has the URLs of the OpenAPI documents with their hashes, so that clients can cache the
+/// documents for ever.
 #[tokio::test]
 async fn open_api() {
     let plane = Plane::start().await;
@@ -125,7 +126,8 @@ async fn discovery_lists_what_is_served() {
     assert_eq!(names("/apis/authentication.k8s.io/v1").await, ["selfsubjectreviews", "tokenreviews"]);
 }
 
-/// Every document lists the metrics group. `kubectl top` looks for it in discovery.
+/// The root path, both forms of discovery and the OpenAPI index list the group `metrics.k8s.io`. `kubectl top` looks
+/// for it in discovery.
 #[tokio::test]
 async fn the_metrics_group_is_listed() {
     let plane = Plane::start().await;
@@ -147,8 +149,8 @@ async fn the_metrics_group_is_listed() {
     assert_eq!(resources, [(Some("nodes"), verbs.clone()), (Some("pods"), verbs)]);
 }
 
-/// A client without access to a cluster's discovery gets a Status. A client of aggregated discovery gets plain text,
-/// because it shows only that.
+/// A client without access to a cluster's discovery gets a Status. A client of aggregated discovery gets the error as
+/// plain text, because such a client shows its user only errors in plain text.
 #[tokio::test]
 async fn errors_of_discovery() {
     let plane = Plane::start().await;

@@ -23,7 +23,8 @@ fn owners(object: &Value) -> Vec<(String, Value)> {
     owners
 }
 
-/// Every write records its manager, beginning with the creation: the query parameter, or else the name of the client.
+/// Every write records its manager, beginning with the creation. The manager is the query parameter `fieldManager`, or
+/// else the name of the client.
 #[tokio::test]
 async fn every_write_has_a_manager() {
     let plane = Plane::start().await;
@@ -61,8 +62,8 @@ async fn every_write_has_a_manager() {
     assert_eq!(owners(&reset), []);
 }
 
-/// Writes through subresources have separate records. Replicas that are set through `scale` are owned as replicas of
-/// the object.
+/// Writes through subresources have separate entries in `managedFields`. A manager that sets the replicas through
+/// `scale` owns `spec.replicas` of the Deployment itself.
 #[tokio::test]
 async fn subresources_have_managers_of_their_own() {
     let plane = Plane::start().await;
@@ -145,7 +146,8 @@ async fn duplicate_variables_do_not_stop_an_apply() {
     assert_eq!(applied["spec"]["containers"][0]["env"].as_array().map(Vec::len), Some(2));
 }
 
-/// A client owns what it has sent and the defaults, but not what is generated for its object.
+/// A client owns the fields that it has sent and their defaults, but not the fields that the server generates, such as
+/// the cluster IPs of a Service.
 #[tokio::test]
 async fn generated_fields_have_no_owner() {
     let plane = Plane::start().await;
@@ -172,8 +174,8 @@ async fn generated_fields_have_no_owner() {
     }
 }
 
-/// An apply that has changed nothing is remembered. It changes the object again once the object, the body or the
-/// manager differs.
+/// The server remembers an apply that has changed nothing, so that it can skip a repetition. An apply must take effect
+/// again once the stored object, the body or the manager differs.
 #[tokio::test]
 async fn a_repeated_apply_is_recognised_only_while_all_is_the_same() {
     let plane = Plane::start().await;

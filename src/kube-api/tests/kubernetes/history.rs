@@ -25,8 +25,8 @@ impl Plane {
     }
 }
 
-/// When the snapshot of a list is compacted between two pages, the next page is a 410 with a new token. With it the
-/// list continues after the same key on the latest state.
+/// When the snapshot of a list is compacted between two pages, the next page is a 410 with a new continue token. With
+/// that token, the list continues after the last object of the previous page, but on the latest state.
 #[tokio::test]
 async fn a_list_continues_after_its_snapshot_was_compacted() {
     let plane = Plane::start().await;

@@ -1,4 +1,7 @@
 //! Tests the rate limits of the Kubernetes API.
+//!
+//! Each user has a limit for each *class* of requests, such as writes or lists. A request *counts* if it uses up a part
+//! of such a limit.
 
 use std::time::Duration;
 
@@ -80,8 +83,8 @@ fn header(response: &TestResponse, name: &str) -> Option<u64> {
     response.headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
-/// Exactly the documented number of writes passes. Then clients learn when to try again, in the header that client
-/// libraries wait for. Other classes, other users and exempt requests go on.
+/// Exactly the documented number of writes passes. The next write is refused with `Retry-After`, which client libraries
+/// obey. Other classes of requests, other users and requests that have no limit are still served.
 #[tokio::test]
 async fn exactly_the_limit_of_writes_passes() {
     let plane = limited_plane(json!({"enabled": true})).await;
@@ -129,8 +132,8 @@ async fn exactly_the_limit_of_writes_passes() {
     }
 }
 
-/// Administrators get the higher limit of controllers. A binding in one namespace does not make a user an
-/// administrator. A cluster-wide binding does, from the next request on.
+/// Administrators get the higher limit that is meant for controllers. Binding `cluster-admin` in one namespace does not
+/// make a user an administrator. A cluster-wide binding does, from the next request on.
 #[tokio::test]
 async fn administrators_have_the_limit_of_controllers() {
     let plane = limited_plane(json!({"enabled": true})).await;
@@ -148,7 +151,7 @@ async fn administrators_have_the_limit_of_controllers() {
     assert_eq!(limits(EDITOR).await, [5_000; 2]);
 }
 
-/// Clients ask for the dry run of a deletion or an eviction in the body.
+/// A dry run counts as a read, also for a deletion or an eviction, where clients ask for the dry run in the body.
 #[tokio::test]
 async fn dry_runs_count_as_reads() {
     let plane = limited_plane(json!({"enabled": true})).await;
@@ -239,7 +242,7 @@ async fn a_tenant_has_a_limit_as_a_whole() {
     }
 }
 
-/// A tenant that impersonates other users, even a user without limits, still has only the requests of its own key.
+/// A tenant that impersonates other users, even a user without limits, still uses up the limit of its own API key.
 #[tokio::test]
 async fn impersonation_does_not_change_the_limits() {
     let plane = limited_plane(json!({"enabled": true, "controllers": 2})).await;
@@ -320,7 +323,7 @@ async fn full_lists_keep_nobody_out() {
     }
 }
 
-/// Without settings, as in a control plane that was upgraded, nothing is counted.
+/// If no settings for rate limits are stored, as in a control plane that was upgraded, no request is counted.
 #[tokio::test]
 async fn without_settings_nothing_is_counted() {
     let plane = Plane::start().await;

@@ -46,8 +46,9 @@ async fn pages_are_of_one_snapshot() {
     assert_eq!(exactly["metadata"]["continue"], Value::Null, "a page that ends the list has no token");
 }
 
-/// Only the first page counts the remaining objects. Its token has their number, so that later pages need not count. A
-/// token of an older release has no number, and then later pages have none either.
+/// Only the first page counts the remaining objects. Its continue token carries their number, so that later pages need
+/// not count. A token from an older release of quiltd lacks the number, and then later pages have no
+/// `remainingItemCount`.
 #[tokio::test]
 async fn remaining_items_are_counted_once() {
     let plane = Plane::start().await;
@@ -80,8 +81,9 @@ async fn remaining_items_are_counted_once() {
     assert_eq!(chosen["metadata"]["remainingItemCount"], Value::Null, "there is no number with a selector");
 }
 
-/// A response begins before the hundredth object was read, and its first part is sent before more is read. A list that
-/// turns out to be short is still not compressed.
+/// The response to a list begins before the server has read the hundredth object, and its first chunk is sent before
+/// more objects are read. If such a list turns out to have few bytes, it is not compressed, although the client accepts
+/// gzip.
 #[tokio::test]
 async fn long_lists_begin_soon() {
     let plane = Plane::start().await;

@@ -122,7 +122,8 @@ impl Issuer {
         claims
     }
 
-    /// Starts a control plane that accepts the tokens of this issuer in `scope`.
+    /// Starts a control plane that accepts the tokens of this issuer. `scope` names the clusters in which they are
+    /// valid; null means only the built-in cluster, `default`.
     async fn plane(&self, scope: &Value) -> Plane {
         let mapping =
             json!({"username": {"claim": "sub", "prefix": "idp:"}, "groups": {"claim": "groups", "prefix": "idp:"}});
@@ -213,8 +214,8 @@ async fn logins_of_a_company() {
     get(&plane, &token, "/api").await.refusal(401, "Unauthorized");
 }
 
-/// A new key is found when a token names it. Known keys are accepted while the issuer is down, and tokens that name
-/// unknown keys do not cause a request to the issuer each.
+/// The server fetches the issuer's keys again when a token names a new key. It accepts cached keys while the issuer is
+/// down, and does not ask the issuer for every token that names an unknown key.
 #[tokio::test]
 async fn keys_are_renewed_and_cached() {
     let issuer = Issuer::start().await;

@@ -87,8 +87,8 @@ impl Pair {
     }
 }
 
-/// Starts the endpoint of a node. It only accepts the certificate of `client`, responds with the path of the request,
-/// and has no container `lost`. A log that is followed never ends.
+/// Starts the log endpoint of a node. It only accepts the certificate of `client` and responds with the path of the
+/// request, but with a 404 for the container `lost`. A log that is followed never ends.
 pub(crate) async fn endpoint(own: &Pair, client: &Pair) -> SocketAddr {
     serve(own, client, |request| {
         if request.headers().contains_key("upgrade") {
@@ -250,7 +250,8 @@ async fn wrong_certificates_are_refused() {
     assert!(refused.contains("no client certificate"), "{refused}");
 }
 
-/// An operator can name the networks of nodes. Then no other address is connected to.
+/// An operator can name the networks of nodes with `--node-allow`. The control plane then connects to no node outside
+/// of them.
 #[tokio::test]
 async fn nodes_are_reached_only_in_allowed_networks() {
     let node = Pair::new();
@@ -313,7 +314,8 @@ async fn nodes_of_tenants_need_allowed_networks() {
     }
 }
 
-/// The certificate of a kubelet is for one node, and its cluster has issued it.
+/// A kubelet's serving certificate is accepted only if it names the kubelet's node and was issued by that node's
+/// cluster.
 #[tokio::test]
 async fn kubelets_have_certificates_of_their_cluster() {
     let control_plane = Pair::new();
@@ -384,9 +386,9 @@ async fn errors_of_kubelets_name_their_remedy() {
 
 const CONTROL_PLANE: &str = "quilt:control-plane";
 
-/// Two clusters announce the same endpoint, which trusts the serving CA. The endpoint is shown a certificate that names
-/// the cluster of the request, and each cluster denies its kubelets' access reviews for the other cluster's
-/// certificate.
+/// Nodes of two clusters announce the same endpoint, which trusts the CA of the control plane's serving certificates.
+/// The control plane presents a client certificate that names the cluster of the request. When a kubelet checks that
+/// client with a SubjectAccessReview, each cluster allows only the certificate that names this cluster.
 #[tokio::test]
 async fn the_certificate_for_nodes_names_their_cluster() {
     let mut params = CertificateParams::default();
@@ -436,8 +438,8 @@ async fn the_certificate_for_nodes_names_their_cluster() {
     }
 }
 
-/// A kubelet asks whether the user in the certificate of a replica may send a request. No cluster needs a role for that,
-/// and the group gets nothing else.
+/// A kubelet asks with a SubjectAccessReview whether the user in a replica's client certificate may send it a request.
+/// The group `quilt:control-plane` is allowed to without any role in the cluster, and gets no other permission.
 #[tokio::test]
 async fn kubelets_are_told_to_accept_the_control_plane() {
     let plane = Plane::start().await;
@@ -471,7 +473,8 @@ async fn kubelets_are_told_to_accept_the_control_plane() {
     }
 }
 
-/// Kubelets accept certificates and tokens. A client gets the group of the control plane with neither.
+/// Kubelets authenticate clients by certificates and tokens, and trust the group `quilt:control-plane`. No client can
+/// get that group, either through a token or through a certificate.
 #[tokio::test]
 async fn no_client_has_the_group_of_the_control_plane() {
     let user = json!({"username": "replica-1", "groups": [CONTROL_PLANE, "dev"]});

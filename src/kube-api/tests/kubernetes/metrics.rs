@@ -63,7 +63,8 @@ async fn start() -> Plane {
     plane
 }
 
-/// Objects have the fields of metrics-server. Nodes and Pods without values are left out, and have no object.
+/// Objects have the fields of metrics-server. Nodes and Pods without measured usage are left out of lists, and a GET
+/// for one of them is a 404.
 #[tokio::test]
 async fn metrics_of_nodes_and_pods() {
     let plane = start().await;
@@ -126,7 +127,8 @@ async fn metrics_as_tables() {
     assert_eq!(one["rows"][0]["cells"][0], "a");
 }
 
-/// If the leader does not answer requests for usage, like a leader of an earlier release, there are no values yet.
+/// If the leader does not answer requests for usage, like a leader of an earlier release, lists are empty and a GET is
+/// a 404.
 #[tokio::test]
 async fn without_values() {
     let plane = Plane::start().await;
@@ -191,7 +193,8 @@ async fn kubelet(plane: &Plane, control_plane: &Pair) -> Arc<AtomicU64> {
     requests
 }
 
-/// Scrapes in the networks of `allowed` until the receiver of the reports is dropped.
+/// Scrapes the kubelets in the network `allowed`. Returns a receiver of the usage that is reported to the leader.
+/// Scraping stops when the receiver is dropped.
 fn scrape(plane: &Plane, control_plane: &Pair, allowed: &str) -> mpsc::UnboundedReceiver<ReportedUsage> {
     let (sender, reports) = mpsc::unbounded_channel();
     let stop = sender.clone();
@@ -211,8 +214,8 @@ fn scrape(plane: &Plane, control_plane: &Pair, allowed: &str) -> mpsc::Unbounded
     reports
 }
 
-/// The leader gets rates, under the uids of the Pods that are on the node. A kubelet that never finishes its response
-/// does not hold them up, and agents are not asked.
+/// The leader gets CPU usage as rates, keyed by the uids of the Pods that are on the node. A kubelet that never
+/// finishes its response does not delay the reports of other kubelets, and nodes with a quiltd agent are not scraped.
 #[tokio::test]
 async fn kubelets_are_scraped() {
     let control_plane = Pair::new();

@@ -31,7 +31,8 @@ async fn json_merge_and_strategic_merge_patches() {
     plane.patch(&path, "application/merge-patch+json", &stale).await.refusal(409, "Conflict");
 }
 
-/// A patch of the scale may name the type of the scaled object, because only the path counts.
+/// The `kind` and `apiVersion` in a patch are ignored, because the URL path decides the type. So a patch of `scale` may
+/// name the type of the scaled object.
 #[tokio::test]
 async fn patches_name_any_type() {
     let plane = Plane::start().await;

@@ -84,7 +84,8 @@ async fn concurrent_requests_share_a_quota() {
     assert_eq!(used(&plane, "q").await, json!({"pods": "70"}));
 }
 
-/// Pods get the defaults of a limit range before quotas look at them. A default that contradicts a Pod refuses it.
+/// Pods get the defaults of a limit range before quotas are checked. A Pod that contradicts the range or its defaults
+/// is refused.
 #[tokio::test]
 async fn limit_ranges_complete_and_refuse() {
     let plane = Plane::start().await;
@@ -115,7 +116,8 @@ async fn limit_ranges_complete_and_refuse() {
     plane.post(PODS, &pod_with(json!({"requests": {"cpu": "2"}}))).await.refusal(422, "Invalid");
 }
 
-/// One class can be the default. It gives its name and priority to Pods without a class, and never changes its value.
+/// Only one PriorityClass can be the default. It gives its name and priority to Pods without a class, and its value
+/// cannot be changed.
 #[tokio::test]
 async fn the_default_priority_class() {
     const CLASSES: &str = "/apis/scheduling.k8s.io/v1/priorityclasses";
@@ -140,7 +142,7 @@ async fn the_default_priority_class() {
     assert!(message.ends_with("value: Forbidden: may not be changed in an update."), "{message}");
 }
 
-/// A resize changes only resources, within limit ranges and quotas, and only where the node acts on it.
+/// A resize changes only resources, within limit ranges and quotas, and only for Pods on nodes that support resizing.
 #[tokio::test]
 async fn pods_are_resized() {
     let plane = Plane::start().await;

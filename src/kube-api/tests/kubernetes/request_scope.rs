@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use crate::support::{CONFIG_MAPS, OTHER, PODS, Plane, config_map, pod};
 
-/// A request that impersonates a user without permissions does nothing, whatever its client may do. The Quilt API
-/// refuses impersonation.
+/// A request that impersonates a user without permissions is refused, whatever permissions the real client has. The
+/// Quilt API refuses impersonation.
 #[tokio::test]
 async fn requests_of_impersonated_users() {
     let plane = Plane::start().await;

@@ -1,5 +1,8 @@
 //! Tests restore and export, and has the fixtures of the submodules. No controllers run here, so the tests themselves
 //! delete what controllers would delete.
+//!
+//! A *restore* brings objects back to their state at an earlier revision, or to the state in an export. Its *plan* is
+//! the list of changes that a dry run returns, with an id by which a second request executes exactly those changes.
 
 mod access;
 mod commands;
@@ -128,7 +131,8 @@ impl Plane {
         }
     }
 
-    /// Deletes a namespace, if it exists, and all or a part of its objects.
+    /// Deletes a namespace, if it exists. With `is_complete` it also deletes all its objects and finalizes it, and
+    /// otherwise deletes only its ConfigMaps and Secrets.
     async fn wipe(&self, name: &str, is_complete: bool) {
         let path = format!("{NAMESPACES}/{name}");
         if self.delete(&path, &Value::Null).await.status == 404 {
@@ -154,7 +158,7 @@ impl Plane {
 }
 
 /// A restore that was planned when the deletion of a namespace began stays valid however far that deletion gets.
-/// Watchers see ordinary events, and no others.
+/// Watchers see an ordinary deletion and creation of each object, and no events for untouched objects.
 #[tokio::test]
 async fn a_deleted_namespace_comes_back_in_one_transaction() {
     for is_complete in [false, true] {

@@ -121,7 +121,7 @@ async fn watches_end_with_keys() {
     assert_refusal(own.next().await.as_ref(), 401);
 }
 
-/// A log that is followed ends with the account of its reader, even if the container writes nothing.
+/// A followed log ends when the service account of its reader is deleted, even if the container writes nothing.
 #[tokio::test]
 async fn followed_logs_end_with_accounts() {
     let node = Pair::new();

@@ -279,7 +279,8 @@ async fn only_the_built_in_cluster_grants_the_metrics() {
     plane.call(http::Request::get("/metrics").body(Default::default()).expect("a request")).await.expect(401);
 }
 
-/// The roles of upstream's controllers are bound in every cluster, and must not be within the reach of `edit`.
+/// The roles of Kubernetes' controllers are bound to service accounts in `kube-system` in every cluster. So a user who
+/// may create service accounts, as with the role `edit`, must not be able to create one with a controller's name.
 #[tokio::test]
 async fn an_editor_cannot_become_a_controller() {
     let plane = Plane::start().await;

@@ -65,7 +65,7 @@ async fn cost(plane: &Plane, path: &str) -> (usize, usize) {
     (items, records_read::take())
 }
 
-/// Changes `count` random Pods, in the model too.
+/// Changes or deletes `count` random Pods in `model`, and returns the operations that do the same to the stored Pods.
 fn change(rng: &mut Rng, cluster: &str, model: &mut Objects, count: u64) -> Vec<Op> {
     let mut ops = BTreeMap::new();
     for _ in 0..count {
@@ -120,8 +120,9 @@ fn selectors(rng: &mut Rng) -> (String, String) {
     }
 }
 
-/// Any selector gives what matching every object gives: after any history, at any revision and page size, before an
-/// index exists and with it, after compactions and restarts, and in a cluster that replaces a deleted one.
+/// A list with any selector returns the same objects as testing every object against the selector. That holds after any
+/// writes, at any revision and page size, before and after an index exists, after compactions and restarts, and in a
+/// cluster that is used after another was deleted.
 #[tokio::test]
 async fn indexes_do_not_change_lists() {
     let mut plane = Plane::start().await;
@@ -213,8 +214,8 @@ async fn a_list_reads_what_it_selects() {
     for (labels, fields, selected) in table {
         assert_eq!(cost(&plane, &list_path(labels, fields)).await.0, selected, "{labels}{fields}");
         let (items, read) = cost(&plane, &list_path(labels, fields)).await;
-        // Allow 2 % more reads than items: a page that is rendered larger than it is stored ends early, and its rest is
-        // read again.
+        // Allow 2 % more reads than items. If the rendered objects are larger than the stored ones, the server stops
+        // before the end of a batch that it has read, and reads the rest of that batch again.
         assert_eq!(items, selected, "{labels}{fields}: {items} of {read}");
         assert!(read <= selected + selected / 50, "{labels}{fields}: {items} of {read}");
     }

@@ -39,8 +39,8 @@ async fn review(plane: &Plane, token: &str, audiences: &[&str]) -> Value {
     plane.post(REVIEWS, &body).await.expect(201)["status"].take()
 }
 
-/// A token has the claims of upstream Kubernetes, and gives access to discovery but not to objects. Its validity has
-/// bounds.
+/// A token has the claims of upstream Kubernetes, and gives access to discovery but not to objects. Its lifetime has a
+/// minimum and a maximum.
 #[tokio::test]
 async fn tokens_on_request() {
     let plane = Plane::start().await;
@@ -221,8 +221,8 @@ async fn reviews_respect_audiences() {
     plane.post(REVIEWS, &json!({"spec": {}})).await.refusal(400, "BadRequest");
 }
 
-/// A Secret for a token is complete when it is created. Its token does not expire, and ends with the Secret or when the
-/// token is removed from it.
+/// A Secret of the type `kubernetes.io/service-account-token` has its token as soon as it is created. The token does
+/// not expire, but becomes invalid when the Secret is deleted or the token is removed from it.
 #[tokio::test]
 async fn tokens_in_secrets() {
     let mut options = quilt_kube_api::ApiOptions::new("test", quilt_kube_api::RootKey::new([7; 32]));
@@ -310,7 +310,7 @@ async fn pods_get_access_to_the_api() {
     assert_eq!(created["spec"]["imagePullSecrets"], modest["imagePullSecrets"]);
 }
 
-/// Roles give a service account its rights, also where its token names the cluster.
+/// Roles give a service account its rights, also if only its token and not the path says which cluster is meant.
 #[tokio::test]
 async fn roles_apply_to_service_accounts() {
     let plane = Plane::start().await;

@@ -146,7 +146,8 @@ async fn addresses_of_other_load_balancers() {
     assert_eq!(kept["status"]["loadBalancer"]["ingress"][0]["ip"], own);
 }
 
-/// A cluster IP has an IPAddress as long as its Service has it, and an IPAddress of a user reserves its address.
+/// An IPAddress object exists for a cluster IP as long as a Service has that IP. An IPAddress that a user creates
+/// reserves its address, so that no Service gets it.
 #[tokio::test]
 async fn addresses_are_objects_and_further_ranges_can_be_used() {
     const NETWORKING: &str = "/apis/networking.k8s.io/v1";

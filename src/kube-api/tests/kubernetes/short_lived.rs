@@ -1,4 +1,5 @@
-//! Tests that certificates and tokens which a key with an expiry has created expire and are revoked with that key.
+//! Tests that certificates and tokens that were created with an expiring API key expire and are revoked together with
+//! that key.
 
 use std::time::Duration;
 
@@ -154,8 +155,9 @@ async fn tokens_of_service_accounts_end_with_their_requester() {
     }
 }
 
-/// A bootstrap token is tied to the expiring key that has written it. Such a key cannot remove that tie, and does not
-/// tie the token of another writer to itself by changing its description. A key without an expiry can remove the tie.
+/// A bootstrap token is tied to the expiring API key that has written it, and is revoked with that key. An expiring key
+/// cannot remove that tie, and does not tie the token of another writer to itself by changing the token's description.
+/// A key without an expiry can remove the tie.
 #[tokio::test]
 async fn bootstrap_tokens_end_with_their_writer() {
     let (plane, _) = start().await;

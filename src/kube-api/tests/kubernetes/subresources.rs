@@ -98,7 +98,8 @@ async fn ephemeral_containers() {
     assert_eq!(same["metadata"]["labels"], created["metadata"]["labels"]);
 }
 
-/// An eviction deletes the Pod and takes from its disruption budget, unless that allows no disruption.
+/// An eviction deletes the Pod and lowers `disruptionsAllowed` of its PodDisruptionBudget. It is refused if the budget
+/// allows no disruption.
 #[tokio::test]
 async fn eviction() {
     let plane = Plane::start().await;

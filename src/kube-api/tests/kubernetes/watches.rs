@@ -269,8 +269,8 @@ async fn watches_of_future_revisions_are_refused() {
     ahead.refusal(504, "Timeout");
 }
 
-/// The unread events of all watches together take twice the memory that their tenant may use to buffer events. The
-/// buffers stay within that limit, and every event still arrives.
+/// The unread events of all watches together would need twice the memory that their tenant may use to buffer events.
+/// The buffers stay within that limit, and every event still arrives.
 #[tokio::test]
 async fn watches_that_are_not_read_keep_little_and_lose_nothing() {
     let plane = Plane::start().await;

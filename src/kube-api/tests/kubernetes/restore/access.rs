@@ -1,4 +1,5 @@
-//! Tests that a restore reads and writes only what its caller could.
+//! Tests that a restore, which brings objects back to an earlier or exported state, reads and writes only what its
+//! caller could read and write with ordinary requests.
 
 use axum::body::Body;
 use base64::Engine;
@@ -179,7 +180,7 @@ async fn quotas_and_pod_security_apply() {
     assert_eq!(plane.get(&format!("{quotas}/q")).await.expect(200)["status"]["used"], one);
 }
 
-/// Annotates new objects, and refuses updates as invalid.
+/// Acts as an admission webhook that annotates new objects, and refuses updates as invalid.
 async fn review(request: Request<Incoming>) -> Response<Body> {
     let mut review: Value =
         serde_json::from_slice(&request.into_body().collect().await.expect("a body").to_bytes()).expect("JSON");

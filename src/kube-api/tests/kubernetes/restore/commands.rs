@@ -57,7 +57,7 @@ impl Run<'_> {
 }
 
 impl Plane {
-    /// Starts a control plane that has the features for restores and for the undo of commands.
+    /// Starts a control plane, and waits until the features for restores and for the undo of commands are active.
     pub(super) async fn undoing() -> Self {
         let plane = Self::defined().await;
         plane.replica.activation(Feature::Commands).await;
@@ -331,8 +331,9 @@ async fn objects_wait_for_a_webhook_whose_server_comes_back() {
             "admissionReviewVersions": ["v1"],
             "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["*"], "resources": ["configmaps"]}]}]})
     };
-    // The undo fails even with `defer`: this webhook is called by URL, not through a Service, so no restored object
-    // could make it answer.
+    // `defer` lets an undo postpone objects whose webhook is down, until the objects that it restores have brought the
+    // webhook's server back. Here the undo fails even so: this webhook is called by URL, not through a Service, so no
+    // restored object could make it answer.
     plane.post(HOOKS, &hooks(server.client_config("/"))).await.expect(201);
     let request = json!({"undo": id, "defer": true});
     assert_refused(plane.post(RESTORE, &request).await, 500, "failed calling webhook");

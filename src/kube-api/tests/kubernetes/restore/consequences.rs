@@ -16,7 +16,7 @@ const SET: ObjectId<'_> = ["apps", "statefulsets", "default", "a"];
 const CLAIM: ObjectId<'_> = ["", "persistentvolumeclaims", "default", "d-a-0"];
 
 impl Plane {
-    /// Creates the StatefulSet `a`, whose claims are `d-a-N`.
+    /// Creates the StatefulSet `a`, whose PersistentVolumeClaims are named `d-a-N`.
     async fn add_set(&self) -> Value {
         let mut set = smallest("apps", "statefulsets", "a");
         set["spec"]["volumeClaimTemplates"] = json!([smallest("", "persistentvolumeclaims", "d")]);
@@ -41,7 +41,7 @@ impl Plane {
         self.run(session).write(Method::PATCH, &format!("{SETS}/a"), &json!({"spec": spec})).await
     }
 
-    /// Stores the present template of the set under this name.
+    /// Creates a ControllerRevision `name` with the current Pod template of the StatefulSet `a`.
     async fn add_revision(&self, name: &str) {
         let set = self.get(&format!("{SETS}/a")).await.expect(200);
         let data = json!({"spec": {"template": set["spec"]["template"]}});
@@ -49,7 +49,7 @@ impl Plane {
         self.post("/apis/apps/v1/namespaces/default/controllerrevisions", &revision).await.expect(201);
     }
 
-    /// Adds a Pod of the set, whose readiness has changed too recently for any `minReadySeconds`.
+    /// Adds a Pod of the StatefulSet `a`, whose readiness has changed too recently for any `minReadySeconds`.
     async fn add_member(&self, name: &str, revision: &str, readiness: &str) {
         let mut member = owned_by(pod(name), &self.get(&format!("{SETS}/a")).await.expect(200));
         member["metadata"]["labels"] = json!({"controller-revision-hash": revision});

@@ -28,7 +28,8 @@ impl Plane {
         plane
     }
 
-    /// Writes as a user, without the time that admission takes. Returns the revision.
+    /// Proposes a write of the user `ann` directly to the replica, which saves the time that admission takes. Returns
+    /// the revision.
     async fn commit_op(&self, op: Op) -> u64 {
         let txn = Txn::new(Vec::new(), vec![op]).by("ann");
         self.replica.propose(txn, Duration::from_secs(60)).await.expect("stored");

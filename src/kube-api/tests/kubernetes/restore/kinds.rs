@@ -1,4 +1,4 @@
-//! Tests the kinds that a restore treats in a special way.
+//! Tests the kinds that need special treatment in a restore, which brings objects back to an earlier or exported state.
 
 use quilt_objects::kinds::Verb;
 use quilt_objects::kinds::registry::registry;

@@ -51,7 +51,9 @@ fn pieces(plane: &Plane) -> usize {
     count(plane, "internal.quilt.sh", "restorepieces")
 }
 
-/// The request is dropped after one transaction, then after two, and so on, until the restore has begun.
+/// The test cancels the restore request after one transaction, then after two, and so on, until the restore has
+/// *begun*, which its progress URL shows by a 202. A request that is cancelled earlier changes no object, and a restore
+/// that has begun is completed by `Finisher`s.
 #[tokio::test]
 async fn a_restore_that_is_cut_finishes_or_changes_nothing() {
     let plane = Plane::defined().await;
@@ -107,8 +109,8 @@ async fn a_restore_that_is_cut_finishes_or_changes_nothing() {
     }
 }
 
-/// What users write during a restore stays. The restore is not hindered by changes of status, by ports that were taken
-/// meanwhile, or by the deletion that it undoes still making progress.
+/// What users write during a restore is kept. The restore is not hindered by changes of status or by ports that were
+/// taken meanwhile, and it restores a namespace whose deletion is still in progress.
 #[tokio::test]
 async fn others_write_during_a_restore() {
     let plane = Plane::defined().await;

@@ -46,7 +46,7 @@ async fn write_anything(plane: &Plane, rng: &mut Rng) {
 }
 
 /// Removes the uid, the finalizers and the cluster IPs before a comparison. If an object was deleted and created again,
-/// a restore leaves it the new values of these fields.
+/// a restore does not change these fields of the new object.
 fn without_identity(mut objects: Objects) -> Objects {
     for object in objects.values_mut() {
         for path in [["metadata", "uid"], ["metadata", "finalizers"], ["spec", "clusterIPs"]] {

@@ -43,7 +43,8 @@ fn runtime(request: Request<Incoming>, stored: mpsc::UnboundedSender<Vec<u8>>) -
     tokio::spawn(async move {
         let mut io = TokioIo::new(hyper::upgrade::on(request).await.expect("the connection is upgraded"));
         if is_port {
-            // The control plane does not look into this SPDY.
+            // Exchange plain bytes in place of SPDY frames, because the control plane does not parse the SPDY of port
+            // forwarding.
             let mut upload = Vec::new();
             io.write_all(&pattern()).await.expect("sent");
             io.flush().await.expect("sent");
@@ -193,7 +194,8 @@ async fn a_command_gets_the_end_of_its_input_and_has_an_exit_code() {
     assert_eq!(status["details"]["causes"], json!([{"reason": "ExitCode", "message": "3"}]), "{status}");
 }
 
-/// `kubectl` asks for standard error also with a terminal, which has none.
+/// A command with a terminal gets each change of its size. Like `kubectl`, the test asks for standard error too,
+/// although a terminal has no separate stream for it.
 #[tokio::test]
 async fn a_terminal_gets_each_size() {
     let (plane, _) = start().await;
@@ -271,7 +273,8 @@ async fn failures_of_the_node_reach_the_client() {
     assert_eq!(&text, b"container not found");
 }
 
-/// The kubelet gets SPDY without the WebSocket, to the last byte before the client closes it.
+/// The control plane unwraps the SPDY of port forwarding from its WebSocket. The kubelet gets every byte that the
+/// client has sent before closing the WebSocket.
 #[tokio::test]
 async fn port_forwarding_is_taken_out_of_its_websocket() {
     let (plane, mut stored) = start().await;
