@@ -131,7 +131,7 @@ fn judge(history: &history::History, arguments: &Arguments, verdict: &mut oracle
     let found = oracle::check(history);
     println!("checked in {:?}: {} violations {:?}", started.elapsed(), found.violations.len(), history.notes);
 
-    // The file keeps the first part that has a violation.
+    // Stop overwriting the file once an earlier part has had a violation, so that the file keeps the first such part.
     if let Some(keep) = &arguments.keep
         && verdict.passed()
     {

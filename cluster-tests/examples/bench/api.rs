@@ -1,4 +1,4 @@
-//! Benchmarks the Kubernetes API, paired with etcd.
+//! Benchmarks quiltd's Kubernetes API against etcd. The two sides get load in turn, and their results are compared.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -23,7 +23,7 @@ pub(crate) struct Arguments {
 pub(crate) async fn run(Arguments { minutes, common }: Arguments) -> Result<()> {
     let build = common.build()?;
     println!("{build}, {} CPUs\n", build.cpus);
-    // The cluster deletes its directory, unless the run fails.
+    // Turn off the automatic deletion of the directory: the cluster deletes it itself, and leaves it if the run fails.
     let mut run = ChurnRun::start(&common.directory()?.keep()).await?;
 
     let began = Instant::now();

@@ -11,8 +11,8 @@ use serde_json::json;
 /// The quiet tenant's p99 beside the offenders should be at most this multiple of its p99 alone.
 const RATIO_GOAL: f64 = 3.0;
 const ROUNDS_QUICK: usize = 50;
-/// The request that the totals leave out. A replica batches heartbeats for 250 ms, so they would be the p99 and hide
-/// every shorter delay.
+/// The kind of request that the combined latencies leave out. A replica batches heartbeats for 250 ms, so they would be
+/// the p99 and hide every shorter delay.
 const BATCHED_REQUEST: &str = "heartbeat";
 
 /// Measure a quiet tenant alone, and beside four tenants that use every route slowly, hugely and often.
@@ -34,7 +34,7 @@ pub(crate) async fn run(Arguments { quick, common }: Arguments) -> Result<()> {
     let short = Plan { quiet_rounds: ROUNDS_QUICK, quiet_interval: Plan::LONG.quiet_interval, ..Plan::SHORT };
     let plan = if quick { short } else { Plan::LONG };
     let plan = Plan { agents_yield: true, ..plan };
-    // The cluster deletes its directory, unless the run fails.
+    // Turn off the automatic deletion of the directory: the cluster deletes it itself, and leaves it if the run fails.
     let report = neighbours::run(plan, Some(common.directory()?.keep()), |line| println!("{line}")).await?;
 
     let rows = list_rows(&report).context("a request of the quiet tenant was not measured")?;

@@ -30,7 +30,7 @@ pub(crate) struct Arguments {
 
 /// The length of a slice (one short period of load on one side) in a quick run.
 const SLICE_QUICK: Duration = Duration::from_secs(4);
-/// How often the leader is lost in each way, by default.
+/// The default number of times that the leader is lost in each of three ways: kill, pause and hand-over.
 const LOSSES: usize = 50;
 const LOSSES_QUICK: usize = 5;
 const LOSSES_MIN: usize = 3;

@@ -45,7 +45,7 @@ async fn a_killed_leader_makes_no_node_unready() -> Result<()> {
 
     cluster.kill(leader).await?;
     cluster.leader().await?;
-    // By then the timeout would have expired for any node whose heartbeats the new leader did not count.
+    // Wait until the node timeout would have expired for any node whose heartbeats the new leader does not count.
     tokio::time::sleep(SILENCE + SILENCE / 2).await;
 
     let (nodes, placements) = before.lost(&Availability::read(&cluster, follower, &tenant.id).await?);

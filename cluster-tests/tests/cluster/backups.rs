@@ -232,7 +232,8 @@ async fn failures_of_the_store_are_reported() -> Result<()> {
     Ok(())
 }
 
-/// Waits until the backups of the present period are done, and returns the week of each backup in the store.
+/// Waits until the backups of the present week are done, and returns the week of each backup in the store. The schedule
+/// must be weekly.
 async fn list_uploaded_weeks(cluster: &Cluster, follower: u16, cli: &Cli, store: &str) -> Result<Vec<u64>> {
     // Reading the upload back is the leader's last step.
     let is_done = |status: &Value| {

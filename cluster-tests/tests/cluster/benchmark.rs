@@ -1,4 +1,7 @@
 //! Tests that the benchmarks run, and checks the benchmark goals that do not depend on the speed or load of the host.
+//!
+//! A benchmark prints a table with one *row* for each measurement. A row compares quiltd (`ours`) with a `peer`, such
+//! as etcd or upstream Kubernetes.
 
 use std::process::Command;
 
@@ -89,7 +92,8 @@ fn every_row_of_the_api_is_measured() -> Result<()> {
     Ok(())
 }
 
-/// With quiltd in the place of upstream, every row gets right answers from both sides.
+/// With a second quiltd in the place of upstream Kubernetes, every row is measured and gets right answers from both
+/// servers.
 #[test]
 fn every_row_of_the_comparison_with_upstream_is_measured() -> Result<()> {
     let quiltd = binary::quiltd()?.display().to_string();

@@ -22,7 +22,7 @@ fn run_node(arguments: &[&str]) -> Result<()> {
     let mut node = Command::new(Path::new(&browser).join("isolated"));
     node.arg(Path::new(&clients).join("python/bin/node"));
     node.arg("--test-reporter=spec").args(arguments).current_dir(directory()).stdin(Stdio::null());
-    // Otherwise each case compiles Playwright again.
+    // Share a compile cache, or else each test would compile Playwright again.
     node.env("NODE_COMPILE_CACHE", Path::new(env!("CARGO_TARGET_TMPDIR")).join("node"));
 
     let output = node.env("QUILTD_BIN", binary::quiltd()?).output().context("cannot run Node.js")?;

@@ -138,7 +138,7 @@ async fn agents_follow_the_cas() -> Result<()> {
     .await?;
 
     cli.run("operator certs retire --yes").await?;
-    // The replica and the files of `quiltd dev` follow within seconds.
+    // Within seconds, the replica and the clients' CA file, which `quiltd dev` writes, drop the retired CA.
     let ca = || fs::read_to_string(&cluster.manifest().ca);
     until("clients have only the new CA", || async {
         ensure!(ca()?.matches("BEGIN").count() == 1, "the earlier CA is still trusted");

@@ -97,11 +97,12 @@ async fn expect_pass(test: &str) -> Result<()> {
     Ok(())
 }
 
-/// Runs an outage with a planted bug, which must break this promise.
+/// Cuts off a follower while the bug `planted` is deliberately introduced, and expects the run to report `promise` as
+/// broken.
 async fn find(planted: Planted, promise: Promise) -> Result<()> {
     let setting = Setting { planted: Some(planted), ..setting()? };
-    // The nodes whose Pods must not be evicted talk to the first leader, so they keep working when a follower is cut
-    // off.
+    // The scenario cuts off a follower, because the nodes whose Pods must not be evicted talk to the first leader.
+    // Without the bug, they therefore keep working.
     static SCENARIO: Scenario = Scenario {
         name: "planted",
         shows: "A planted bug is found.",
@@ -272,7 +273,7 @@ async fn void(scenario: &'static Scenario, setting: &Setting) -> Result<Vec<Void
     Ok(report.void)
 }
 
-/// A full disk that has more space than is ever written: a fault without effect makes the run void.
+/// A fault without effect makes the run void. Here the "full" disk still has more free space than is ever written.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fault_without_effect_is_void() -> Result<()> {
     const ROOMY: Phase = Phase {
@@ -321,7 +322,7 @@ async fn processes_without_the_shim_are_void() -> Result<()> {
 }
 
 /// Makes a test of each scenario. `gate` lists the scenarios that run by default, one for each kind of fault. `night`
-/// lists further variants, which only the long form runs.
+/// lists further variants, which only `./scripts/test --long` runs.
 macro_rules! scenario_tests {
     (gate: [$($test:ident,)*], night: [$($variant:ident,)*],) => {
         mod scenario {

@@ -80,8 +80,8 @@ async fn an_operator_in_python() -> Result<()> {
     Ok(())
 }
 
-/// Helm installs a chart with a definition, an object of its kind and a Deployment, then upgrades it, rolls it back and
-/// uninstalls it.
+/// Helm installs a chart with a CustomResourceDefinition, an object of that custom kind and a Deployment, then upgrades
+/// the release, rolls it back and uninstalls it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs clients"]
 async fn helm_manages_a_chart_with_a_custom_kind() -> Result<()> {
@@ -106,7 +106,7 @@ async fn the_python_and_javascript_clients() -> Result<()> {
     Ok(())
 }
 
-/// A tenant and an agent use a client that is generated from the document of a replica.
+/// A tenant and an agent use a client that is generated from the OpenAPI document that a replica serves.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs clients"]
 async fn a_generated_client_of_the_quilt_api() -> Result<()> {
@@ -144,7 +144,8 @@ async fn answers_match_the_openapi_document() -> Result<()> {
     let workload = tenant.run("w", 1).await?;
     let placement = text(&tenant.get("/placements").await?["placements"][0]["id"]);
 
-    // Calls with boundary values ask for 10,000 replicas, whose Pods would keep an unoptimised build busy for a minute.
+    // Limit the Pods with a quota, because calls with boundary values ask for 10,000 replicas, whose Pods would keep an
+    // unoptimised build busy for a minute.
     let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "few"}, "spec": {"hard": {"pods": "200"}}});
     tenant
         .next()

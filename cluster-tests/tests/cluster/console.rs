@@ -92,7 +92,7 @@ async fn replicas_serve_the_files_and_allow_each_other() -> Result<()> {
         Ok(())
     };
     ensure!(preflight(&anybody, "https://other.test").await.is_err());
-    // Two of the replicas are followers, which must also know each other's origins.
+    // Ask every replica, because the two followers must also know each other's origins.
     for replica in &cluster.manifest().replicas {
         let by_name = format!("https://localhost:{}", replica.api.rsplit(':').next().context("no port")?);
         for client in cluster.tenants(&cluster.ids())? {
@@ -161,7 +161,7 @@ async fn a_token_stands_for_its_key() -> Result<()> {
     viewer.get(&format!("/clusters/default{CONFIG_MAPS}")).await?.expect(404)?;
     viewer.get(STATUS).await?.expect(401)?;
 
-    // Reads with a session token have a rate limit of their own, apart from the key's.
+    // Reads with a session token have a rate limit that is separate from that of the API key used to log in.
     Cli::of(&cluster, 1)?.run("operator limits set --list 2").await?;
     Cli::of(&cluster, 1)?.run("operator limits on").await?;
     key.wait_for(&maps, 429).await?;
@@ -169,7 +169,7 @@ async fn a_token_stands_for_its_key() -> Result<()> {
         viewer.get(&maps).await?.expect(200)?;
     }
 
-    // A session token ends with the key or the tenant's token that it was made from.
+    // A session token becomes invalid when the API key or the tenant's token that was used to log in is deleted.
     owner.delete(&format!("/api/keys/{}", text(&made["key_id"]))).await?.expect(200)?;
     let tokens = format!("/api/admin/tenants/{id}/tokens");
     let (of_token, _) = log_in(&with(&admin, &admin.post(&tokens, &json!({})).await?.expect(201)?["token"])).await?;

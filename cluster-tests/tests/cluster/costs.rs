@@ -15,7 +15,7 @@ use quilt_test_support::Rng;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-/// Decides the order of the cases, and how often each repeats its reference.
+/// Decides the order of the cases, and how many times each case refers to its large value.
 const SEED: u64 = 1;
 /// A process may grow by this many times the bytes that a case sends, which include all that it stores.
 const MULTIPLE: usize = 32;
@@ -46,7 +46,7 @@ struct Request {
 
 enum Step {
     Send(Request),
-    /// The node `plain` reads this path many times at once.
+    /// The simulated node named `plain` reads this path many times at once.
     Poll(String),
     /// A dry run of undoing the first update of the custom object `a`. The answer must contain this text.
     Undo(&'static str),
@@ -101,7 +101,8 @@ fn pod_with_files(config_map: &str, count: usize, spec: &Value) -> Value {
     pod(&json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]}), &with_fields(volumes, spec))
 }
 
-/// Returns the steps that define the custom kind of [`THINGS`]. `version` and `spec` have further fields.
+/// Returns the steps that define the custom kind of [`THINGS`]. `version` has further fields for each of the kind's
+/// versions, and `spec` for the spec of its definition.
 fn define(versions: usize, version: &Value, spec: &Value) -> [Step; 2] {
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let own = |at| json!({"name": format!("v{at}"), "served": true, "storage": at == 0, "schema": schema});
@@ -117,8 +118,8 @@ fn thing(spec: &Value) -> Value {
     json!({"apiVersion": "example.com/v0", "kind": "Thing", "metadata": {"name": "a"}, "spec": spec})
 }
 
-/// Returns the steps that create the custom object `a`, and change all its members below a long key in each further
-/// version.
+/// Returns the steps that create the custom object `a` with `members` fields below one long key, and then change all
+/// these fields `versions - 1` times.
 fn rewrite_members(key_bytes: usize, members: usize, versions: usize) -> impl Iterator<Item = Step> {
     let write = move |version| {
         let fields: Value = (0..members).map(|at| (format!("{at:x}"), version)).collect();
@@ -389,7 +390,7 @@ impl MemoryMeter {
     async fn measure(&mut self, name: &str, sent: usize, work: impl Future<Output = Result<()>>) -> Result<()> {
         let mut before = Vec::new();
         for (_, pid) in self.processes {
-            // This resets the peak to the present size.
+            // Writing 5 resets the process's peak memory (`VmHWM`) to its present size.
             fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
             before.push(read_status_bytes(pid, "VmHWM:")?);
         }

@@ -1,6 +1,6 @@
 //! Tests real replicas with corrupted files and full disks. Clients of the other replicas notice nothing, the damage is
 //! reported, and an operator has to do nothing but free space. A replica has two RocksDB databases: `log` for the Raft
-//! log, and `state` for the applied objects.
+//! log, and `state` for the applied objects. A *table* is an SST file of such a database.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -70,7 +70,7 @@ async fn flush(cluster: &Cluster, id: u16) -> Result<()> {
 
 /// The tables of a stopped follower's state are corrupted, and with them its own snapshot, which shares these files. At
 /// its next start the follower reports the damage, moves the damaged state out of the way, gets a new state from a peer
-/// and serves the same data as the other replicas. This happens once more after its tables are deleted.
+/// and serves the same data as the other replicas. The follower recovers once more after its tables are deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_state_is_replaced() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -112,8 +112,9 @@ async fn a_corrupt_state_is_replaced() -> Result<()> {
     Ok(())
 }
 
-/// The log of a stopped follower is corrupted, first in its write-ahead log, so that it is unknown what was
-/// acknowledged, then in a table. Each time the damage is reported, and the replica recovers and votes again.
+/// The `log` database of a stopped follower is corrupted: first its write-ahead log, so that the follower cannot know
+/// which entries it has acknowledged, and then its tables. Each time the damage is reported, and the replica recovers
+/// and votes again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_log_is_repaired() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -124,7 +125,8 @@ async fn a_corrupt_log_is_repaired() -> Result<()> {
     for (ending, more) in [("log", 30..40), ("sst", 40..50)] {
         cluster.kill(victim).await?;
         if ending == "sst" {
-            // A start writes the write-ahead log into a table.
+            // Restart the replica to get a table to corrupt: at a start, RocksDB writes its write-ahead log into a
+            // table.
             cluster.recover(&[victim]).await?;
             flush(&cluster, victim).await?;
             cluster.kill(victim).await?;
@@ -145,7 +147,7 @@ async fn a_corrupt_log_is_repaired() -> Result<()> {
         std::fs::remove_dir_all(data.join("damaged-log"))?;
     }
 
-    // Without the leader, the majority needs this replica.
+    // Kill the leader, so that the majority needs the repaired replica to vote.
     let leader = cluster.leader().await?;
     cluster.kill(leader).await?;
     cluster.leader().await?;
@@ -168,7 +170,7 @@ async fn damage_in_different_places_of_all_replicas() -> Result<()> {
 
     let ids = cluster.ids();
     for id in &ids {
-        // A start writes the write-ahead log into a table.
+        // Restart the replica to get a table to corrupt: at a start, RocksDB writes its write-ahead log into a table.
         cluster.kill(*id).await?;
         cluster.recover(&[*id]).await?;
         flush(&cluster, *id).await?;
@@ -190,7 +192,7 @@ async fn damage_in_different_places_of_all_replicas() -> Result<()> {
     let mut tables = files(&log, "sst")?;
     tables.sort_by_key(|table| table.metadata().map_or(0, |about| about.len()));
     damage(tables.last().context("it has tables")?, Parts::First)?;
-    // The periodic scan would write this marker after ten minutes.
+    // Write the marker file that the replica's periodic scan for corrupt tables would write only after ten minutes.
     std::fs::write(log.join("DAMAGED"), "a table, says the scan")?;
 
     cluster.recover(&ids).await?;
@@ -233,7 +235,7 @@ async fn a_follower_recovers_from_a_full_disk() -> Result<()> {
     write_config_maps(&cluster, leader, 20..40).await?;
     expect_failure(&mut cluster, victim).await?;
 
-    // Some space, but too little for a start.
+    // The disk has too little free space for a start, so each restart must fail.
     for bytes in [0, 100, 5_000] {
         cluster.shim(victim)?.leave_space(bytes)?;
         cluster.restart(victim)?;

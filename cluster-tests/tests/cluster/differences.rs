@@ -28,7 +28,7 @@ async fn pods_behave_as_recorded_on_a_kubelet() -> Result<()> {
 }
 
 fn prepare_replay(options: Options) -> Result<controllers::Comparison> {
-    // Only a run that differs from the recording waits for the whole timeout.
+    // A long timeout does not slow down a passing run: only a run that differs from the recording waits for all of it.
     let options = Options { timeout: 60, ..options };
     Ok(controllers::Comparison {
         root: root(),

@@ -18,7 +18,8 @@ fn pages() -> Result<Vec<Page>> {
 /// The part of the README that needs neither root nor a registry.
 const README_WALK: &str = "README.md#..containers-and-undo";
 
-/// With `UPDATE=1`, the chart of this test's chaos run replaces the one that the README shows.
+/// The README's commands include a chaos run, which draws a chart. With `UPDATE=1`, that chart replaces the one that
+/// the README shows.
 #[tokio::test]
 #[ignore = "needs kubectl, curl"]
 async fn the_readme_walk_works() -> Result<()> {
@@ -192,7 +193,8 @@ page_tests! {
     operate_removal: [pages::REMOVAL],
 }
 
-/// After a replacement, the ID of a replica is not the number of its host.
+/// The page about upgrading also works after a replica was replaced, when a replica's ID no longer equals the number of
+/// its host.
 #[tokio::test]
 #[ignore = "needs kubectl"]
 async fn upgrading_works_after_a_replacement() -> Result<()> {

@@ -149,7 +149,8 @@ fn pod(name: &str, mut spec: Value) -> Value {
     json!({"metadata": {"name": name, "labels": {"app": "a"}}, "spec": spec})
 }
 
-/// Installs a definition and deletes it with its object. The controllers that run have then seen all earlier writes.
+/// Installs a CustomResourceDefinition, creates an object of its kind, and deletes the definition. Controllers carry
+/// out these steps, so afterwards the controllers that run have seen all earlier writes.
 async fn install_and_delete_definition(admin: &Client) -> Result<()> {
     let version =
         json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});

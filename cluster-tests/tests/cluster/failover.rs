@@ -61,7 +61,8 @@ async fn the_leader_is_paused() -> Result<()> {
     let newest = live.iter().filter_map(|id| writers.record(*id).acknowledged.pop()).max_by_key(|write| write.at);
     let newest = newest.context("writes were acknowledged")?;
 
-    // This request waits in the leader's socket, before any message of the other replicas.
+    // This read waits in the paused leader's socket, ahead of any message from the other replicas, so it arrives while
+    // that replica still believes that it leads.
     let asking = tokio::spawn({
         let own = own.clone();
         let path = format!("{CONFIG_MAPS}/{}", newest.name);
@@ -110,7 +111,8 @@ async fn a_follower_is_down_for_a_while() -> Result<()> {
 
     let logged = cluster.log(leader)?.lines().count() - before;
     println!("the leader logged {logged} lines in three seconds");
-    // About 25 missed heartbeats a second and some attempts to replicate. Without backoff there are thousands.
+    // The limit allows for about 25 lines a second about missed heartbeats, and some about attempts to replicate.
+    // Without backoff there are thousands of lines.
     ensure!(logged < 300, "the leader logged {logged} lines about one dead follower");
 
     cluster.recover(&[dead]).await?;
@@ -245,8 +247,8 @@ async fn a_leader_is_elected_on_slow_disks() -> Result<()> {
     Ok(())
 }
 
-/// Every replica keeps the indexes of controllers and scheduler for a cluster with Pods, and none for an idle cluster.
-/// A new leader serves both clusters.
+/// Every replica keeps the in-memory indexes of the controllers and the scheduler for a tenant's cluster that has Pods,
+/// and none for an idle cluster. A new leader serves both clusters.
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_keep_indexes_unless_a_cluster_is_idle() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;

@@ -16,8 +16,8 @@ const FROM_K3S: &str = "docs/start/from-k3s.md";
 const NODES: &str = "docs/operate/nodes.md";
 const DNS: &str = "docs/reference/dns.md";
 
-/// Removes `quiltd` from the hosts, and builds packages with a link to it, since the program itself would take long to
-/// compress.
+/// Removes `quiltd` from the hosts' `/usr/local/bin`, and builds packages that contain only a symbolic link to the
+/// program, since the program itself would take long to compress.
 const PACK: &str =
     "mkdir -p files/{bin,share/man/man1}; ln -s /mnt/quiltd files/bin; touch files/share/man/man1/quiltd-setup.1.gz
     for architecture in amd64 arm64; do tar -czf target/dist/quiltd-0-linux-$architecture.tar.gz files; done

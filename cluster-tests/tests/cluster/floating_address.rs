@@ -119,8 +119,9 @@ async fn the_address_leaves_a_holder_that_fails() -> Result<()> {
     .await
 }
 
-/// Checks that elections do not move the address: every replica leads once, and none takes or releases it. A holder
-/// that gets no CPU time for a second rightly loses the address, so a slow machine has three attempts.
+/// Checks that elections do not move the address: every replica leads once, and meanwhile no replica takes or releases
+/// the address. The check makes up to three attempts, because on a slow machine a holder that gets no CPU time for a
+/// second rightly loses the address.
 async fn check_elections(hosts: &Hosts) -> Result<()> {
     let changes = "for n in 1 2 3; do ssh -n 10.0.0.$n 'sed -n \"/floating address/p\" /var/log/quiltd.log'; done";
     for _ in 0..3 {
@@ -179,8 +180,8 @@ async fn an_address_that_cannot_be_held_is_refused_or_an_alarm() -> Result<()> {
         wait_for_alarm(hosts, 2, "no interface").await?;
         hosts.run("quiltd operator endpoint remove 10.0.1.100 --yes").await?;
 
-        // Without capabilities, replica 1 cannot send an ARP probe, and so accepts the address of another host.
-        // Replicas 2 and 3 do not take it.
+        // Without Linux capabilities, replica 1 cannot send an ARP probe, and so accepts the address of another host as
+        // the floating address. Replicas 2 and 3 can probe, and so do not take that address.
         restart_with(hosts, 1, "").await?;
         check_refused(hosts, "10.0.0.254 --address 10.0.0.1 --no-discovery", 1, "no replica can hold").await?;
         wait_for_alarm(hosts, 3, "02:00:00:00:00:fe has it").await?;

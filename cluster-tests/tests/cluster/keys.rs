@@ -208,6 +208,7 @@ async fn a_login_token_works_once_and_one_key_always_remains() -> Result<()> {
     Ok(())
 }
 
+/// Once the first admin key is revoked, it stays invalid after a restart, on a replica that joins, and after a restore.
 /// The test also checks that no key appears in a log, and that there is an alarm until the root key is exported.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_key_of_a_lone_replica_is_replaced_for_good() -> Result<()> {
@@ -253,7 +254,8 @@ async fn the_first_key_of_a_lone_replica_is_replaced_for_good() -> Result<()> {
     ensure!(fs::metadata(dir.join("root.key"))?.permissions().mode() & 0o777 == 0o600);
     wait_for_export_alarm(&admin, false).await?;
 
-    // The replica prints this after it has stored what `bootstrap.json` names.
+    // The replica logs this line at each start, after it has stored the first objects, which its file `bootstrap.json`
+    // names. Wait for the line, to check that this step does not bring back the revoked key.
     let starts = || anyhow::Ok(read("lone.log")?.matches("admin key: in").count());
     let lone = lone.restart(&[])?;
     until("the first objects are checked", || async { (starts()? == 2).then_some(()).context("not yet") }).await?;
@@ -304,7 +306,8 @@ async fn check_secrets(client: &Client, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Makes replica 1 decrypt each kind of private key.
+/// Makes replica 1 decrypt each kind of private key, by having it sign a service account's token, a tenant's token and
+/// a client certificate.
 async fn use_private_keys(cluster: &Cluster) -> Result<()> {
     let admin = cluster.admin(1)?;
     let cli = Cli::of(cluster, 1)?;
@@ -313,7 +316,8 @@ async fn use_private_keys(cluster: &Cluster) -> Result<()> {
     cli.run("kubeconfig --user ada").await.map(drop)
 }
 
-/// Restarts replica 1 with nothing but the current root key, and returns that key.
+/// Removes all earlier root keys from the key file of replica 1, restarts the replica, and returns the current root
+/// key.
 async fn remove_old_keys(cluster: &mut Cluster) -> Result<String> {
     cluster.kill(1).await?;
     let [ring, identity] = ["root.key", "identity"].map(|name| cluster.manifest().replicas[0].data_dir.join(name));
@@ -408,7 +412,8 @@ async fn a_rotation_survives_stopped_killed_and_joining_replicas() -> Result<()>
     Ok(())
 }
 
-/// Each rotation is interrupted three times. Each round has more writes between the crashes than the one before.
+/// Each of eight rotations of the root key is interrupted by three crashes. Each rotation has more writes between its
+/// crashes than the one before.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: ./scripts/test --long rotations_survive_many_crashes"]
 async fn rotations_survive_many_crashes() -> Result<()> {

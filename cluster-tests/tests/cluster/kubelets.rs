@@ -88,8 +88,8 @@ async fn hosts_leave_nothing_behind() -> Result<()> {
     let find = || std::process::Command::new("find").args(["/sys/fs/cgroup", "-name", name]).output();
     ensure!(!find()?.stdout.is_empty(), "{name} is not found");
 
-    // For the hosts, this drop is the same as the end of a killed test. A cgroup can be removed only after its last
-    // process has ended, so its absence shows that no process is left.
+    // Dropping `hosts` has the same effect on them as killing the test. A cgroup can be removed only after its last
+    // process has ended, so the absence of their cgroup shows that no process is left.
     drop(hosts);
     ensure!(find()?.stdout.is_empty(), "{name} is left");
     Ok(())
@@ -109,7 +109,7 @@ async fn run(plan: &Plan) -> Result<()> {
 struct Run<'a> {
     hosts: &'a Hosts,
     started: Instant,
-    /// The number of probes so far, which gives each a unique name.
+    /// The number of calls of `probe` so far, which gives the objects of each call a unique name.
     probes: u32,
 }
 
@@ -264,8 +264,8 @@ impl Run<'_> {
         self.hosts.run("quiltd status --wait --timeout 2m --token-file cp/admin.key").await.map(drop)
     }
 
-    /// Checks that the same kubeconfig works at the first attempt, and that all nodes still follow the control plane.
-    /// Each node runs a new Pod to its end, which on a kubelet has to reach a new Service.
+    /// Checks that the administrator's unchanged kubeconfig works at the first attempt, and that all nodes still follow
+    /// the control plane. Each node runs a new Pod to its end. On a kubelet, that Pod has to reach a new Service.
     async fn probe(&mut self) -> Result<()> {
         self.probes += 1;
         let name = format!("probe-{}", self.probes);
@@ -287,8 +287,8 @@ impl Run<'_> {
         self.hosts.run(&wait).await.map(drop)
     }
 
-    /// Applies objects, with one retry: a write gets no answer if the proxy abandons its replica meanwhile, and kubectl
-    /// itself repeats only reads.
+    /// Applies objects, with one retry. A write gets no answer if `quiltd proxy`, which forwards it, meanwhile gives up
+    /// on the failed replica, and kubectl itself repeats only reads.
     async fn apply(&self, objects: &[Value]) -> Result<()> {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
         let apply = "kubectl apply --validate=false -f objects.json";

@@ -40,7 +40,8 @@ fn configuration(issuer: Option<Issuer<'_>>) -> String {
         .to_string()
 }
 
-/// Logs in with the authorization code flow. Returns the ID token, or the code if the arguments include a nonce.
+/// Logs in with the authorization code flow. Returns the ID token, or the authorization code if the arguments include a
+/// nonce.
 async fn login(programs: &Programs, certificate: &Path, arguments: &[&str]) -> Result<String> {
     let mut command = programs.command("node", &[&["login.js"], arguments].concat());
     let output = command.env("NODE_EXTRA_CA_CERTS", certificate).output().await?;

@@ -134,7 +134,7 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
         .await?;
     }
 
-    // Events are written with low priority.
+    // Wait for the Events, because they are written with low priority and may lag behind the Pods.
     until("the Events about scheduling and starting each pod", || async {
         for pod in names(&pods) {
             let about = format!("involvedObject.name={pod}");
@@ -235,7 +235,7 @@ async fn quilt_runs_a_workload() -> Result<()> {
         ensure!(health["status"] == "ok", "{health}");
     }
 
-    // These nodes send a single heartbeat, so they must not time out.
+    // Set a long node timeout, because these nodes send only a single heartbeat.
     let wanted = json!({"name": "prod", "pod_cidr": "10.42.0.0/16", "node_cidr_prefix": 24, "node_timeout_secs": 3600});
     let tenant = Tenant::create(clients, &wanted).await?;
     tenant.get("").await?;

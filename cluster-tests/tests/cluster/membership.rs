@@ -159,7 +159,8 @@ async fn a_used_directory_cannot_join_another_control_plane() -> Result<()> {
     Ok(())
 }
 
-/// A removed replica reports it in its status and its log, with what to do about it, also after a restart.
+/// A removed replica reports its removal, and what the operator should do, in its status and its log, also after a
+/// restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_replica_reports_it() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
@@ -202,8 +203,8 @@ async fn a_replica_runs_without_its_log_file() -> Result<()> {
     until("the key is kept", || async { Ok(std::fs::metadata(lone.data_dir.join("admin.key")).map(drop)?) }).await
 }
 
-/// A replica joins with a peer address at which it cannot be reached. The status and its own log say what to do, even
-/// after a restart with the right address, and the next replica joins meanwhile.
+/// A replica joins with a peer address at which it cannot be reached. The control plane's status and that replica's log
+/// say what to do, even after a restart with the right address. Another replica can join meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_peer_address_is_reported() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;

@@ -141,7 +141,8 @@ async fn replicas_count_what_happens_under_the_names_of_the_manual() -> Result<(
 fn check_names(scraped: &str) -> Result<()> {
     let reference = read_page(REFERENCE)?;
     let mut documented = find_all(r"(?m)^\| `(\w+ (?:gauge|counter|histogram)) ", &reference.replace("` | ", " "))?;
-    // These two metrics need ten minutes and a login service respectively. A unit test covers them.
+    // Leave out two metrics that a unit test covers: the first appears only after ten minutes, and the second needs a
+    // login service.
     documented.retain(|name| !name.starts_with("quiltd_scan_last_pass") && !name.starts_with("quiltd_login_service"));
     let served = find_all("# TYPE (.*)", scraped)?;
     ensure!(served == documented, "{:?}", served.symmetric_difference(&documented).collect::<Vec<_>>());
@@ -158,7 +159,8 @@ fn check_names(scraped: &str) -> Result<()> {
     Ok(())
 }
 
-/// `cargo xtask tidy` checks that the links of the manual lead somewhere.
+/// The manual links each alert to the runbook that its rule names. That these links lead somewhere is checked by `cargo
+/// xtask tidy`.
 #[test]
 fn each_alert_has_its_runbook_in_the_manual() -> Result<()> {
     let manual = read_page(MANUAL)?;

@@ -147,8 +147,8 @@ async fn survive(cluster: &mut Cluster, fault: Fault, victim: u16, route: &str) 
     std::fs::write(user.home.join("api.key"), &cluster.manifest().api_key)?;
     user.run("quiltd cluster join-token default --token-file api.key -o jsonpath={.join_token} > join.token").await?;
     user.run("quiltd kubeconfig --failover --idle-timeout 5s > config").await?;
-    // This kubeconfig has another address of the replica, and so a proxy of its own. It is first used after the
-    // failure, in a new home directory.
+    // This kubeconfig names another address of the replica, and so starts a separate `quiltd proxy`. It is first used
+    // after the failure, in a new home directory.
     user.run(&format!("quiltd kubeconfig --failover --idle-timeout 5s --user jane --address {route} > jane")).await?;
 
     let _agent = user.start(&format!(
@@ -238,8 +238,9 @@ fn proxy_environment(server: SocketAddr) -> Result<Vec<u8>> {
     Ok(std::fs::read(processes.find(is_proxy).context("no proxy runs")?.join("environ"))?)
 }
 
-/// Every kind of user gets a kubeconfig. Clients that start at the same time share one proxy, which has no credential,
-/// stays for a watch, and stops afterwards. A port that is taken gives an error that says what to do.
+/// Every kind of user gets a kubeconfig, which with `--failover` starts `quiltd proxy` on demand. Clients that start at
+/// the same time share one proxy. The proxy has no credential, keeps running while a watch is open, and stops
+/// afterwards. If its port is taken, the error says what to do.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]
 async fn a_kubeconfig_starts_its_proxy() -> Result<()> {
@@ -272,7 +273,8 @@ async fn a_kubeconfig_starts_its_proxy() -> Result<()> {
     timeout(LIMIT, events.next_line()).await??;
     ensure!(proxy_environment(server)?.is_empty(), "the proxy has an environment");
 
-    // This watch ends after more than the idle timeout, and does not use the proxy.
+    // Let more than the proxy's idle timeout pass, by waiting for a 3 s watch that bypasses the proxy. The watch of
+    // kubectl must stay open meanwhile.
     cluster.admin(1)?.get("/api/v1/secrets?watch=1&timeoutSeconds=3").await?;
     user.run("kubectl --kubeconfig direct create configmap late").await?;
     while timeout(LIMIT, events.next_line()).await??.context("the watch has ended")? != "configmap/late" {}

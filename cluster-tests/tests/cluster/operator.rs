@@ -51,7 +51,7 @@ struct Instance {
     cleaned_up: Arc<AtomicUsize>,
 }
 
-/// Reconciles a site: applies its ConfigMap and status, or counts its cleanup.
+/// Reconciles a `Site`: applies its ConfigMap and status, or, if the `Site` is being deleted, increments `cleaned_up`.
 async fn publish(site: Arc<Site>, instance: Arc<Instance>) -> Result<Action, finalizer::Error<kube::Error>> {
     let sites: Api<Site> = Api::default_namespaced(instance.client.clone());
     let pages: Api<ConfigMap> = Api::default_namespaced(instance.client.clone());

@@ -124,7 +124,8 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
     )
 }
 
-/// The host has no clone and no cargo, and quiltd is on its `PATH`. The settings of the host's own replica are not used.
+/// The program `chaos` runs on a host that has no clone of the source repository and no cargo, but has quiltd on its
+/// `PATH`. It does not use the settings of the host's own replica.
 #[test]
 fn the_chaos_tests_run_without_a_clone() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -155,9 +156,9 @@ fn the_chaos_tests_run_without_a_clone() -> Result<()> {
     )
 }
 
-/// `cargo install --git` does not read `.cargo/config.toml`, so build settings there would give it another program. The
-/// settings that remain are harmless: the wrapper changes only tests, and without `ROCKSDB_LIB_DIR` `librocksdb-sys`
-/// compiles the same RocksDB itself.
+/// `cargo install --git` does not read `.cargo/config.toml`, so build settings there would make it build a different
+/// program. The settings that remain are harmless: the `rustc-wrapper` changes only tests, and without
+/// `ROCKSDB_LIB_DIR`, `librocksdb-sys` compiles the same RocksDB itself.
 #[test]
 fn the_configuration_of_cargo_has_no_build_settings() -> Result<()> {
     expect_output(

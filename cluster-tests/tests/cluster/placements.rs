@@ -97,8 +97,8 @@ async fn placements_wait_for_a_node() -> Result<()> {
     Ok(())
 }
 
-/// The placements of a node without heartbeats move after its timeout. When the node is back, it is ready, but has none
-/// of them. The Pods of an applied Deployment reach a node without any further request.
+/// The placements of a node without heartbeats move after its timeout. When the node is back, it is ready, but does not
+/// get these placements back. The Pods of an applied Deployment reach a node without any further request.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_node_loses_its_placements() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;

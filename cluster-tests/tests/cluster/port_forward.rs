@@ -34,8 +34,9 @@ impl Forward {
     }
 }
 
-/// A server in a Pod is reached through a follower, over SPDY and over SPDY in a WebSocket, by many connections at a time.
-/// A server outside of the Pod is not. Then commands run over SPDY, and a container joins the Pod.
+/// A server in a Pod is reached through a follower, over SPDY and over SPDY in a WebSocket, by many connections at a
+/// time. A server outside of the Pod cannot be reached. Then `kubectl exec` runs commands with and without WebSocket,
+/// and `kubectl debug` adds containers to the Pod.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs clients, kubectl"]
 async fn kubectl_reaches_into_a_pod() -> Result<()> {

@@ -83,7 +83,7 @@ impl Project {
 
     async fn delete(&self) -> Result<()> {
         for file in ["objects.yaml", "install.yaml"] {
-            // The objects in a namespace may go with it before kubectl gets to them.
+            // Ignore missing objects, because they may be deleted with their namespace before kubectl gets to them.
             let delete = ["delete", "--filename=-", "--ignore-not-found", TIMEOUT];
             let Some(manifest) = self.manifest(file, UPDATED)? else { continue };
             self.kubectl.run_with(&delete, &manifest).await?;
@@ -124,7 +124,7 @@ async fn projects_are_installed_updated_and_deleted() -> Result<()> {
     })
     .await?;
 
-    // Otherwise the volumes of deleted claims would stay for an hour.
+    // Have the volumes of deleted claims deleted at once. By default they stay for an hour.
     kubectl.run(&["annotate", "storageclass", "local-path", "volumes.quilt.sh/keep-deleted=false"]).await?;
     let before = objects(&kubectl, &kinds).await?;
 

@@ -273,13 +273,14 @@ async fn nobody_listens() -> Result<()> {
     Ok(())
 }
 
-/// A proxy that all replicas connect to applies the link of the replica whose process has connected.
+/// When all replicas connect to one proxy, the proxy finds out which replica's process has connected, and applies the
+/// faults of the link from that replica.
 #[tokio::test]
 async fn knows_who_dials() -> Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let network = Network::new(7);
     network.owners().set(5, std::process::id());
-    // Without a process, B would count as dead.
+    // Register some process ID for `B`, which the proxy would otherwise treat as dead.
     network.owners().set(1, 1);
     let proxy = network.proxy("127.0.0.1:0".parse()?, Dialling::Replicas, B, listener.local_addr()?).await?;
 

@@ -97,7 +97,8 @@ async fn devices_are_exclusive() -> Result<()> {
     };
     let places = async |workload: &str| -> Result<Vec<Option<usize>>> {
         for node in &nodes {
-            // A device is released once its node has fetched a list of placements in which no Pod uses it.
+            // Poll as the node's agent would, because a device is released only once its node has fetched a list of
+            // placements in which no Pod uses it.
             node.assigned().await?;
         }
         let list = tenant.list("placements").await?;
@@ -180,7 +181,7 @@ async fn nodes_work_from_their_first_heartbeat() -> Result<()> {
         ensure!(states == ["registered", "ready"], "{states:?}");
     }
 
-    // The short timeout has served its purpose, and must not expire for the new nodes.
+    // Raise the node timeout, so that it does not expire for the new nodes, which send no more heartbeats.
     let patient = json!({"node_timeout_secs": 3600});
     cluster.admin(1)?.patch(&format!("/api/admin/clusters/{}", tenant.id), &patient).await?.expect(200)?;
     tenant.run("everywhere", NODES).await?;
@@ -257,7 +258,7 @@ async fn a_workload_is_spread_over_a_node_that_joins_later() -> Result<()> {
     Ok(())
 }
 
-/// Builds a manifest of 50 documents: a definition, objects of its kind, and ConfigMaps.
+/// Builds a manifest of 50 documents: a CustomResourceDefinition, objects of its kind, and ConfigMaps.
 fn manifest(round: usize) -> String {
     let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": format!("r{round}s.example.com")},
@@ -308,7 +309,8 @@ async fn a_manifest_is_applied_as_a_whole() -> Result<()> {
         let stored = (there.get(&objects).await?.expect(200)?, there.get(&definition).await?.expect(200)?);
         ensure!(stored.0["items"].as_array().map(Vec::len) == Some(25), "{}", stored.0);
 
-        // Once a later definition is established, the controller of definitions has processed the first definition too.
+        // Create a second definition and wait until it is established. By then the controller of definitions has
+        // processed the manifest's definition too, so any change to it would show.
         let mut other = stored.1.clone();
         other["metadata"] = json!({"name": "others.example.com"});
         other["spec"]["names"] = json!({"plural": "others", "kind": "Other"});

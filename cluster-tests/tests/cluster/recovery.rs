@@ -64,8 +64,8 @@ async fn is_refused(cluster: &mut Cluster, old: u16, by: &[u16], unseen: &str) -
 }
 
 /// A backup through a follower has everything that was acknowledged before it. Three replicas restored from it have
-/// exactly that, at a higher revision than any before, so that watchers list again. They refuse a replica that was not
-/// restored.
+/// exactly that data, at a higher revision than any before the restore, so that watchers list again. Restored replicas
+/// refuse a replica that was not restored.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_becomes_the_control_plane() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -168,8 +168,9 @@ async fn a_lost_quorum_is_recovered() -> Result<()> {
     Ok(())
 }
 
-/// One of three replicas that runs alone shows its own view to a client whose key it knows, and the exit code says that
-/// there is no leader. It cannot know whether an unknown key is wrong, and says so. It answers nothing else.
+/// When only one of three replicas runs, it shows its own view of the status to a client whose key it knows, and the
+/// exit code says that there is no leader. It cannot tell whether an unknown key is wrong or only missing from its
+/// state, and says so. It refuses other commands.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lone_replica_shows_its_own_view() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;

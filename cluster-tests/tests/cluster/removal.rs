@@ -154,8 +154,8 @@ impl Node {
         Ok(Self { proxy, agent, token_file, pod })
     }
 
-    /// Switches the proxy's mode, waits for `polls` further polls, which show that the agent has acted on its answer,
-    /// and checks that the Pod still runs.
+    /// Switches the proxy's mode, waits for `polls` further polls, which show that the agent has acted on the new
+    /// mode's answer, and checks that the Pod still runs.
     async fn switch_to(&self, mode: Mode, polls: u32) -> Result<()> {
         let before = *self.proxy.polls.borrow();
         self.proxy.mode.send_replace(mode);

@@ -192,7 +192,8 @@ async fn a_hold_outlasts_restarts_until_it_is_finalized() -> Result<()> {
     Ok(())
 }
 
-/// Below feature level 2, replicas of the last release would follow other rules than those of this one.
+/// A restart is refused while the feature level is held below 2, because at such a level replicas of the last release
+/// would follow other rules than replicas of this release.
 #[tokio::test]
 async fn a_hold_below_level_2_stops_a_restart_until_it_is_finalized() -> Result<()> {
     let fill = |dir: &Path| {

@@ -125,8 +125,9 @@ async fn a_backup_and_the_root_key_are_enough() -> Result<()> {
     Ok(())
 }
 
-/// A restore in place, a start and `verify` refuse another key, and leave every file as it is. With the right key, the
-/// restore takes the ID from the directory and puts a new address and `--name` into the certificate.
+/// A restore into the replica's existing data directory, a start of the replica and `snapshot verify` all refuse a
+/// wrong root key, and leave every file as it is. With the right key, the restore takes the replica's ID from the
+/// directory and puts a new address and `--name` into the certificate.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_root_key_is_refused() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
@@ -185,8 +186,8 @@ async fn another_root_key_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// Neither a backup of release 0.2.0 nor its data names the root key, so a key is checked by decrypting something with
-/// it.
+/// Neither a backup of release 0.2.0 nor a data directory of that release has the fingerprint of the root key, so a key
+/// is checked by decrypting something with it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_release_0_2_is_restored() -> Result<()> {
     let directory = tempfile::tempdir()?;

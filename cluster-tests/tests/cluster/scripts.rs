@@ -82,7 +82,8 @@ fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Without root and sudo both scripts exit with 2 and print one command for root. They attempt nothing.
+/// Without root and sudo, `scripts/dev` and `scripts/test` exit with 2 and print one command for root to run. They
+/// install nothing.
 #[test]
 fn an_ordinary_user_gets_one_command() -> Result<()> {
     let asks_for_a_password = r#"[ "$1" = --non-interactive ] && exit 1; echo "sudo $*" >> "$LOG""#;
@@ -137,7 +138,7 @@ fn help_needs_no_build() -> Result<()> {
     Ok(())
 }
 
-/// Root is asked before the system is changed. Without a terminal nothing is changed.
+/// A script that root runs asks for consent before it changes the system. Without a terminal nothing is changed.
 #[test]
 fn root_is_asked() -> Result<()> {
     let machine = Machine::bare()?.with("id", "echo 0")?;
@@ -190,7 +191,7 @@ fn containers_are_installed_for_their_runtimes() -> Result<()> {
     Ok(())
 }
 
-/// On another system the script names the packages for whoever installs them.
+/// On a system without `apt-get`, the script only names the missing packages.
 #[test]
 fn other_systems_get_a_list_of_packages() -> Result<()> {
     let machine = Machine::bare()?;
@@ -202,8 +203,8 @@ fn other_systems_get_a_list_of_packages() -> Result<()> {
     Ok(())
 }
 
-/// The quick form of `scripts/test` asks for nothing but compilers, and the full form goes on without the other
-/// programs.
+/// Without arguments, `scripts/test` asks for nothing but compilers. With `--all` it offers to install the other
+/// programs that tests need, but goes on without them.
 #[test]
 fn programs_of_tests_are_optional() -> Result<()> {
     let machine = Machine::with_compilers()?.with("python3", "exit 1")?;

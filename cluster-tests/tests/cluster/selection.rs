@@ -66,7 +66,7 @@ async fn selectors_hold_after_a_snapshot_and_a_restart() -> Result<()> {
     let held = Watch::open(&cluster.admin(follower)?, &select(0), &before.to_string()).await?;
 
     cluster.pause(follower)?;
-    // These writes are more than the socket buffers of the paused follower hold.
+    // Fill the socket buffers of the paused follower, so that the changes of labels below do not reach it.
     for _ in 0..10 {
         let filler = create(json!({"generateName": "filler-"}), 1_000_000).await?;
         writer.delete(&format!("{CONFIG_MAPS}/{}", text(&filler["metadata"]["name"]))).await?.expect(200)?;
@@ -107,7 +107,7 @@ async fn selectors_hold_after_a_snapshot_and_a_restart() -> Result<()> {
 
     ensure!(seen[0].first().is_some_and(|(_, revision)| *revision <= missed), "nothing was missed: {seen:?}");
     ensure!(seen.iter().all(|events| *events == seen[0]), "the replicas differ: {seen:?}");
-    // A replica that has lost contact may end its watches, but leaves nothing out.
+    // The watch that was open on the paused follower may have ended early, but must not have skipped an event.
     ensure!(seen[0].starts_with(&summarize(&held.events())), "{:?} instead of {seen:?}", held.events());
 
     cluster.kill(follower).await?;

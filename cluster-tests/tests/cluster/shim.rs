@@ -147,8 +147,8 @@ fn clocks_are_wrong() -> Result<()> {
     let shown =
         || -> Result<f64> { Ok(String::from_utf8(bench.run("date", &["+%s.%N"])?.stdout)?.trim().parse::<f64>()?) };
     let truth = || SystemTime::now().duration_since(UNIX_EPOCH).map(|since| since.as_secs_f64());
-    // `date` reads its clock between two readings of the true clock, which bound its offset however slow the machine
-    // is.
+    // Returns a lower and an upper bound of the shimmed clock's offset. `date` runs between two readings of the true
+    // clock, so the bounds hold however slow the machine is.
     let measure_offset = || -> Result<(f64, f64)> {
         let before = truth()?;
         let shown = shown()?;

@@ -345,7 +345,7 @@ async fn check_data(fill: fn(&Path) -> Result<()>, expected: &Path, count: usize
         wait_for_level(&cluster).await?;
     }
 
-    // `Cluster::launch` has turned the rate limits off.
+    // Turn the rate limits back on, since `Cluster::launch` has turned them off.
     for id in cluster.ids() {
         cluster.admin(id)?.patch("/api/admin/limits", &json!({"enabled": true})).await?.expect(200)?;
     }
@@ -357,7 +357,8 @@ async fn check_data(fill: fn(&Path) -> Result<()>, expected: &Path, count: usize
     Ok(())
 }
 
-/// Restores the backup of a release into an empty directory, and sends its `count` requests to that replica.
+/// Restores the backup of a release into an empty directory, and runs the `count` checks of its `expected-backup.json`
+/// against the restored replica.
 async fn check_backup(release: &str, count: usize) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data = directory.path().join("replica");
@@ -425,7 +426,8 @@ async fn a_backup_of_release_0_4_is_restored() -> Result<()> {
     check_backup("a88c1f7", 149).await
 }
 
-/// An add-on that was applied is not applied again, and the backup of a claim is restored and followed by another.
+/// An add-on that release 0.4 has applied is not applied again. That release's backup of a PersistentVolumeClaim can be
+/// restored, and a further backup can be taken.
 #[tokio::test]
 #[ignore = "needs nodes"]
 async fn add_ons_and_volume_backups_of_release_0_4_are_used() -> Result<()> {

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 const LOG_LEVEL: &str = "/api/admin/log-level";
 
-/// Saves an archive, and returns its files as `tar` reads them.
+/// Saves the archive of `quiltd operator debug`, and returns its files as `tar` reads them.
 async fn save_archive(cluster: &Cluster, cli: &Cli) -> Result<BTreeMap<String, String>> {
     let directory = tempfile::tempdir_in(cluster.directory())?;
     let file = directory.path().join("debug.tar.gz").display().to_string();
@@ -84,8 +84,8 @@ fn check_has_no_secrets(name: &str, text: &str, secrets: &[String]) -> Result<()
     Ok(())
 }
 
-/// At the most verbose level that can be set at run time, neither the archive nor the log has a secret. Libraries that
-/// the configuration names write their details only to the log.
+/// At the most verbose level that can be set at run time, neither the archive nor the log has a secret. If `--log`
+/// turns on the details of a library, here `h2::codec`, these lines go to the log but not into the archive.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]
 async fn the_archive_has_no_secrets() -> Result<()> {
@@ -131,7 +131,8 @@ async fn the_archive_has_no_secrets() -> Result<()> {
     Ok(())
 }
 
-/// The client knows the address of one replica, and has never seen a ready replica.
+/// Both commands reach the running replicas, although the client is given only one address and has never seen a ready
+/// replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn both_commands_work_without_a_leader() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 5, agents: 0 }).await?;

@@ -257,8 +257,8 @@ async fn manifests_are_applied_from_files() -> Result<()> {
     Ok(())
 }
 
-/// A user has one rate limit, whichever replicas the requests go to, and no replica refuses a request before it is used
-/// up. The operator changes the limit while the control plane runs.
+/// A user has one rate limit, whichever replicas the requests go to, and no replica refuses a request before that limit
+/// is used up. The operator changes the limit while the control plane runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_limit_of_a_user_holds_over_all_replicas() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -271,7 +271,7 @@ async fn the_limit_of_a_user_holds_over_all_replicas() -> Result<()> {
 
     Cli::of(&cluster, 1)?.run("operator limits set --write 20 --window 600").await?;
     for id in cluster.ids() {
-        // The replica that receives the command applies the limits at once.
+        // Send the command to every replica, because the replica that receives it applies the limits at once.
         Cli::of(&cluster, id)?.run("operator limits on").await?;
     }
 

@@ -105,7 +105,8 @@ async fn changes_are_undone_and_nobody_else_notices() -> Result<()> {
     expect(&cli, &format!("restore --at {revision} --yes"), 0, "restored 1 object;").await?;
     admin.get(&format!("{maps}/new")).await?.expect(200)?;
 
-    // The finalizer keeps the namespace until a user has written in it once more.
+    // A finalizer on a ConfigMap keeps the deleted namespace in existence, so that a user can write in it once more
+    // during its deletion.
     let hold = async |finalizers: &[&str]| {
         admin.patch(&format!("{maps}/new"), &json!({"metadata": {"finalizers": finalizers}})).await?.expect(200)
     };
@@ -169,8 +170,8 @@ async fn bad_input_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// The leader, which the client talks to, is killed when the small restore is sent, and when the first objects of the
-/// large restore exist.
+/// The leader, which the client talks to, is killed during two restores: for 20 objects as soon as the restore is sent,
+/// and for 2,500 objects once the first of them exist. In the end every object was written exactly once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_is_whole_after_the_death_of_the_leader() -> Result<()> {
     let mut cluster = start(3).await?;
@@ -204,7 +205,8 @@ async fn a_restore_is_whole_after_the_death_of_the_leader() -> Result<()> {
         if status.success() {
             ensure!(found == count, "{found} of {count} objects");
         } else {
-            // On a slow host, the election outlasts the request.
+            // On a slow host the election outlasts the request, so the command may exit with 4 (unavailable) or 6
+            // (timed out).
             ensure!(matches!(status.code(), Some(4 | 6)), "{status}");
             if !is_large {
                 ensure!(found == 0 || found == count, "{found} of {count} objects");

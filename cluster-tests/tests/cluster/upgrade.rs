@@ -155,7 +155,7 @@ async fn run_pod(admin: &Client, name: &str) -> Result<Value> {
     admin.wait_until("the Pod is ready", &format!("{PODS}/{name}"), |pod| condition(pod, "Ready")).await
 }
 
-/// The owners of Pods, each as its group and its resource.
+/// The kinds of objects that own Pods, each as its API group and its resource.
 const OWNERS: [(&str, &str); 4] =
     [("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets"), ("batch", "jobs")];
 
@@ -262,8 +262,8 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     Ok(())
 }
 
-/// Sends a request to a replica, and to the next one if the first gives no response. Every response counts, so a write
-/// that was applied without a response gets 409 from the next replica.
+/// Sends a request to a replica, and to the next one if the first gives no response. Any response is returned, even an
+/// error status. So if the first replica applied a create without responding, the result is the next replica's 409.
 async fn send_to_any(clients: &[Client], first: usize, path: &str, body: Option<&Value>) -> Result<Reply> {
     let mut result = Err(anyhow::anyhow!("there is no replica"));
     for client in clients.iter().cycle().skip(first % clients.len()).take(2) {
@@ -356,8 +356,8 @@ async fn follow_manual(cluster: &Cluster, installed: &Installed, previous: &Path
         ensure!(verified.status.success(), "the earlier release cannot read {}: {verified:?}", file.display());
     }
 
-    // Without a new level a downgrade is still possible. This comes last, because the backups of restarts replace older
-    // ones.
+    // If both releases have the same feature level, a downgrade is still possible after `finalize`. This check comes
+    // last, because the backup that each restart takes replaces an older one, which the loop above still had to read.
     if level == LEVEL {
         for program in [previous, current.as_path()] {
             installed.replace(program)?;

@@ -12,7 +12,7 @@ use quilt_scheduler::{Decision, decide};
 use super::judge::{Judge, index_by_name};
 use super::trace::{Trace, node, pod};
 
-/// One decision in this many is scored against all other nodes that would have fitted.
+/// For one decision in this many, the chosen node is scored against all other nodes that would have fitted.
 const JUDGED_ONE_IN: usize = 50;
 /// The goal for the number of decisions a second.
 const DECISIONS_PER_SECOND_GOAL: f64 = 50_000.0;

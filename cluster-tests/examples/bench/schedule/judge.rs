@@ -1,5 +1,6 @@
-//! [`Judge`]: scores decisions by the formulas that Kubernetes documents for its default plugins, and checks the rules
-//! that must hold. It counts what is in use by itself, so it also finds errors in the scheduler's counts.
+//! [`Judge`]: rates the scheduler's choices of nodes by the formulas that Kubernetes documents for its default plugins.
+//! It also checks that each choice obeys the Pod's hard constraints. It counts the used resources by itself, so it also
+//! finds errors in the scheduler's counts.
 
 use std::collections::HashMap;
 

@@ -64,7 +64,8 @@ done
 kubectl get secret kept -o 'jsonpath={.data.k}'
 "#;
 
-/// Takes a backup in which the claim `undone` is deleted. Then it undoes that deletion, and creates the claim `newer`.
+/// Takes a backup in which the PersistentVolumeClaim `undone` is deleted. Then it outdates that backup: it undoes the
+/// deletion, and creates the claim `newer`.
 const OUTDATE_BACKUP: &str = r#"
 create() {
     kubectl create -f - <<END
@@ -88,7 +89,7 @@ quiltd undo last --yes
 create newer
 "#;
 
-/// Adopts the directories that the restored control plane has no claim for, and checks their data.
+/// Adopts the volume directories on a node that the restored control plane has no claim for, and checks their data.
 const ADOPT_ORPHANS: &str = r#"
 list() { quiltd backup volume orphans -o json | jq -r '[.orphans[] | "\(.claim) \(.state)"] | sort | join(", ")'; }
 until [ "$(list)" = 'default/newer unknown, default/undone retained' ]; do sleep 0.2; done

@@ -1,5 +1,5 @@
-//! Checks claims with real containers on host-2: NFS volumes, the reported size of a claim, and the removal of a
-//! deleted claim's data under disk pressure.
+//! Checks PersistentVolumeClaims with real containers on host-2: NFS volumes, the reported size of a claim, and the
+//! removal of a deleted claim's data under disk pressure.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
@@ -34,7 +34,8 @@ END
     run stays 'emptyDir: {}'; run large 'persistentVolumeClaim: {claimName: large}'; ready stays large
     kubectl exec large -- dd if=/dev/zero of=/v/file bs=1M count=60"#;
 
-/// Exports `/var/lib/export`. Only the virtual machine has a kernel with NFS: elsewhere a script stands in for `mount.nfs`.
+/// Exports `/var/lib/export` over NFS. That needs a kernel with NFS, which only the virtual machine of `cargo xtask vm`
+/// has. Elsewhere, a script stands in for `mount.nfs`.
 const EXPORT: &str = r#"on 'mkdir -m 777 /var/lib/export'
     if grep -qw quiltd.vm /proc/cmdline; then
         on 'mkdir -p /var/lib/nfs/v4recovery; touch /var/lib/nfs/{etab,rmtab}; mount -t nfsd nfsd /proc/fs/nfsd
@@ -86,7 +87,8 @@ const CHECKS: [(&str, &str); 5] = [
     ),
 ];
 
-/// Gives the agent a disk that its host's replica does not share.
+/// Gives the agent of host-2 a file system of its own, so that a check can fill it without harming the replica on that
+/// host.
 pub(super) async fn prepare(hosts: &Hosts) -> Result<()> {
     hosts.run_on(2, "mount --mkdir -t tmpfs -o mode=700 tmpfs /var/lib/quilt-agent").await.map(drop)
 }

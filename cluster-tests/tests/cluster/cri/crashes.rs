@@ -16,8 +16,8 @@ const KILL_SCRIPTS: [&str; 3] = [
     "systemctl kill --signal=KILL quiltd-agent; pkill -KILL -x containerd || true; systemctl restart quiltd-agent",
 ];
 
-/// Lists everything that a Pod has on its host: processes, containers, mounts, links, addresses, cgroups, files and
-/// rules.
+/// Lists everything that a Pod has on its host: processes, containers, mounts, network links, addresses, cgroups, files
+/// and nftables rules.
 const INVENTORY: &str = r#"
     pgrep -a 'containerd-shim|pause|sleep|runc' | grep -v 'sleep infinity' | cut -d ' ' -f 2-
     ctr -a "$(find /run /var/lib/quilt-agent -name containerd.sock -print -quit)" -n k8s.io containers list -q
@@ -76,7 +76,8 @@ pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
         until("each Pod runs once", || async {
             let running = hosts.run_on(1, "pgrep -af '^sleep 100' | cut -d ' ' -f 3 | sort | xargs").await?;
             let running: Vec<&str> = running.split_whitespace().collect();
-            // A duplicate is wrong at any time, so it panics instead of being retried.
+            // A Pod that runs twice is wrong at any time, so panic instead of returning an error, which `until` would
+            // retry.
             assert!(running.windows(2).all(|pair| pair[0] != pair[1]), "{state}: a Pod runs twice: {running:?}");
             ensure!(running.len() == PODS, "these run: {running:?}");
             Ok(())

@@ -9,7 +9,8 @@ use quilt_test_support::Rng;
 use super::run_checks;
 
 /// Shell functions for all scripts. `claim NAME MODE` creates a volume with its claim. `run POD VOLUME USE` creates a
-/// Pod with the volume `v`. `grow NAME` expands a claim up to the step that its node has to take.
+/// Pod with the volume `v`, where `USE` is the container's `volumeMounts` or `volumeDevices`. `grow NAME` expands a
+/// claim as the external resizer does, and leaves the resize of the file system to the node.
 const PRELUDE: &str = r#"kubectl() { command kubectl -n csi "$@"; }
     on() { ssh -n root@10.0.0.1 "set -e; $1"; }
     eventually() { until eval "$1" &> /dev/null; do sleep 0.2; done; }
@@ -150,8 +151,8 @@ const USING: [(&str, &str); 11] = [
         on 'grep -o "required_bytes: [0-9]*" /var/lib/disks/files.expand'"#,
         "required_bytes: 2097152",
     ),
-    // This simulates a restart of the host: the containers and all mounts are gone, and only the agent's records are
-    // left.
+    // This simulates a restart of the host: the containers and all mounts are gone, and only the files in which the
+    // agent has recorded the volumes are left.
     (
         r#"on 'systemctl kill --signal=KILL quiltd-agent; pkill -KILL -f "^sh -c trap"; while pgrep -f "^sleep 999"; do sleep 0.1; done
             grep -oE "/var/lib/kubelet/[^ ]*(/mount|globalmount) " /proc/mounts | xargs umount; systemctl restart quiltd-agent' > /dev/null
@@ -197,7 +198,8 @@ pub(super) async fn check(hosts: &Hosts, rounds: usize) -> Result<()> {
     let mut rng = Rng::new(1);
     for round in 0..rounds {
         let victim = [KILL_AGENT, "pkill -KILL -x csi_driver"][round % 2];
-        // Each kill comes shortly after the first step that it can interrupt.
+        // Each kill comes shortly after the first mount of the starting Pods, or the first unmount of the ending Pods,
+        // so that it can interrupt the remaining ones.
         let [starting, ending] = [("-ge 1", rng.below(150)), ("-le 2", rng.below(150))].map(|(count, ms)| {
             format!("on 'until [ $(grep /var/lib/kubelet/ /proc/mounts | grep -c csi) {count} ]; do :; done; sleep {ms}e-3; {victim}'")
         });

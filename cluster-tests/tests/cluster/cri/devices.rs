@@ -120,8 +120,8 @@ async fn register(directory: &Path, version: &str, endpoint: &str, resource_name
     Ok(client.register(request).await.map(drop)?)
 }
 
-/// Serves and registers the plugin. Binding its socket fails unless the agent has removed the previous one, which is
-/// how plugins learn of a restart.
+/// Serves and registers the plugin. Binding the plugin's socket fails unless the agent has removed the previous socket.
+/// That removal is how plugins learn that the agent has restarted.
 async fn start(directory: &Path, plugin: Plugin, tasks: &mut JoinSet<()>) -> Result<()> {
     until("the agent's socket", || register(directory, "v1beta1", "absent.sock", "example.com/card")).await?;
 

@@ -63,8 +63,9 @@ END
 
 /// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 10] = [
-    // A container that cannot reach the shim of its sandbox gets a shim of its own from containerd 1, and does not
-    // start with containerd 2. The last check verifies that this container has survived.
+    // With containerd 1, a container that cannot reach the shim of its sandbox gets a shim of its own, which this
+    // script provokes. With containerd 2 such a container would not start, so the script only restarts the container.
+    // The last check verifies that this container has survived.
     (
         r#"id=$(get pod/shim '.status.containerStatuses[0].containerID') own=0
         if [[ $(get node/host-2 .status.nodeInfo.containerRuntimeVersion) = containerd://1.* ]]; then
@@ -108,8 +109,8 @@ const CHECKS: [(&str, &str); 10] = [
         kubectl patch configmap kube-root-ca.crt -n kube-system -p '{"data": {"ca.crt": "x"}}' >&2
         expect '-----BEGIN*' kubectl get configmap kube-root-ca.crt -n kube-system -o 'jsonpath={.data.ca\.crt}'"#,
         "",
-    // A terminating Pod serves until it is no longer ready.
     ),
+    // A terminating Pod serves until it is no longer ready.
     (
         "serving() { kubectl get endpointslices -l kubernetes.io/service-name=web -o \"jsonpath={..conditions['terminating', 'serving']}\"; }
         kubectl delete pod web --wait=false >&2; expect '*Stopping container main*' events Killing

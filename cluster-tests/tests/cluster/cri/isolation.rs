@@ -85,7 +85,8 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
         }
     }
 
-    // containerd misses an OOM kill that comes before it watches the cgroup.
+    // Let `greedy` exceed its memory limit only once it is reported as running, because containerd misses an OOM kill
+    // that comes before it watches the cgroup.
     hosts.run(&wait("greedy", "phase", "Running")).await?;
     hosts.run_on(1, "touch /tmp/gate/open").await?;
     hosts.run(&wait("greedy", "containerStatuses[0].state.terminated.reason", "OOMKilled")).await?;

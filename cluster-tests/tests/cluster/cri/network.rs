@@ -27,8 +27,8 @@ const FUNCTIONS: &str = r#"
 const RESTART: &str = "sed -i 's/--runtime cri/& --force-vxlan --egress-limit-mbit 1000/' \
     /etc/systemd/system/quiltd-agent.service; systemctl restart quiltd-agent";
 
-/// Sends a packet that is too large for a Pod, which leaves the learnt MTU among the host's routes. The restarted agent
-/// must not take that route for a conflict with the Pods' address range.
+/// Sends a packet that is too large for the path to the Pod `two`, so that the kernel caches a route to that Pod with
+/// the learnt MTU. The restarted agent must not mistake that route for a conflict with the Pods' address range.
 const LEARN_MTU: &str = "busybox ping -c 2 -i 0.1 -W 1 -s 1470 $two || true; ip route show cache | grep -F $two";
 
 /// Statements about the network, each with the script that checks it. `$one` and `$two` are the addresses of the Pods

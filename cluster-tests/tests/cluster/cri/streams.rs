@@ -16,7 +16,8 @@ const START: &str = r#"kubectl create namespace streams
 
 /// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 9] = [
-    // The input stays open until the answer: containerd never detaches a client whose input ends before its output is set up.
+    // The script keeps the input of `kubectl attach` open until the Pod's answer is in the log, because containerd
+    // never detaches a client whose input ends before its output is set up.
     (
         "exec 3< <(exec kubectl -n streams logs -f web) 4>&1; read -r first <&3
         { echo hello; read -r second <&3; echo $first, $second >&4; } | kubectl attach -qi web > /dev/null; kill $!",

@@ -50,8 +50,8 @@ const CHECKS: [(&str, &str); 6] = [
         ssh -n root@10.0.0.2 systemctl daemon-reload; kubectl exec last -- cat /sys/fs/cgroup/memory.max"#,
         "83886080",
     ),
-    // At shutdown the `preStop` hook runs before the signal. Left to itself, systemd would signal the container at
-    // once.
+    // When the host shuts down, the `preStop` hook runs before the container gets its stop signal. Without the agent's
+    // handling of the shutdown, systemd would signal the container at once.
     (
         "exec 3< <(ssh -n root@10.0.0.2 'touch /srv/log/order; echo; trap \"\" TERM HUP; exec tail -f -s 0.1 /srv/log/order')
         read -r _ <&3; ssh -n root@10.0.0.2 systemctl poweroff --no-block

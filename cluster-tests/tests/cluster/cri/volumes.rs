@@ -142,8 +142,8 @@ async fn check_files(hosts: &Hosts) -> Result<()> {
     expect_output(hosts, &in_pod(updated), "newnewold").await
 }
 
-/// Creates a Pod without root that mounts each source as a PersistentVolume at `/NAME`. Every volume gives the Pod the
-/// group 3000.
+/// Creates a non-root Pod that mounts each of `sources` as a PersistentVolume at `/NAME`. Every volume gives the Pod
+/// the group 3000.
 async fn create_pod_with_volumes(hosts: &Hosts, pod: &str, sources: &[(&str, Value)]) -> Result<()> {
     let object = |kind, name, spec| json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
     let on_host =
@@ -214,7 +214,8 @@ async fn check_host_volumes(hosts: &Hosts) -> Result<()> {
     expect_output(hosts, &in_pod(script), "2775:2000\nregular empty file\nRead-only").await?;
     expect_output(hosts, &in_pod("id -G | xargs -n 1 | grep 000"), "2000\n3000").await?;
 
-    // runc clears `noexec` on a read-only mount, and since its release 1.2 on every mount.
+    // runc clears `noexec` on a read-only mount, and since its release 1.2 on every mount. So only runc 1.1 is expected
+    // to enforce the option.
     let is_kept = hosts.run_on(1, "runc --version").await?.starts_with("runc version 1.1.");
     if is_kept {
         expect_output(hosts, &in_pod("/noexec/true 2>&1 | grep -o denied"), "denied").await?;

@@ -74,8 +74,8 @@ pub(crate) fn load_readme_with_failover() -> Result<Page> {
 #[ignore = "needs root, nodes"]
 async fn the_readme_serves_nginx() -> Result<()> {
     let hosts = Hosts::start(0).await?;
-    // The registry's worker starts in the background and appears in `STATE`, so it has to run before the baseline is
-    // taken.
+    // Wait until the image registry answers before taking the baseline, because its worker process starts in the
+    // background and appears in `STATE`.
     hosts.run("curl -fsS 10.0.0.254:5000/v2/library/nginx/manifests/1.21").await?;
     let before = hosts.run(STATE).await?;
 
@@ -125,7 +125,7 @@ async fn hosts_become_nodes_with_containers() -> Result<()> {
         return Err(error.context(hosts.logs(25).await));
     }
 
-    // The drain has not waited for the Pods that replace those of host-5.
+    // Wait for the Pods that replace those of host-5, because the page's `kubectl drain` has not waited for them.
     hosts.run("kubectl rollout status deployment nginx --timeout=3m").await?;
 
     let refused = hosts.run_on(4, "quiltd agent reset --yes || echo $?").await?;

@@ -94,11 +94,13 @@ async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Dura
     let mut alerts = Alerts { prometheus, limit, fired: BTreeSet::new() };
     alerts.wait_for(&all.iter().map(String::as_str).collect::<Vec<_>>(), "inactive").await?;
 
-    // The shortened rules also fire when a busy host stands still for a moment.
+    // Only the unchanged rules must never have fired so far. Rules with shortened durations also fire when a busy host
+    // stalls for a moment.
     let fired = alerts.prometheus.query(r#"last_over_time(ALERTS{alertstate="firing"}[1h])"#).await?;
     ensure!(fired.is_empty() || rules != RULES, "without a fault: {fired:?}");
 
-    // This claim's backup is overdue after a minute, and changes of the leader meanwhile must not put that off.
+    // Create this PersistentVolumeClaim early, since its backup is overdue only after a minute. The changes of the
+    // leader below must not delay its alerts.
     let claim_alerts = ["QuiltdVolumeBackupsOverdue", "QuiltdVolumeBackupsUnverified"];
     create_claim_without_backups(&admin).await?;
 
@@ -251,7 +253,7 @@ async fn check_dashboard(prometheus: &Prometheus) -> Result<()> {
 /// Checks that, while disks are slow, the log says that a write has waited for them.
 async fn check_slow_request(cluster: &Cluster) -> Result<()> {
     let admin = cluster.admin(1)?;
-    // A write that meets an election spends its time in another stage, so this is retried.
+    // Retry, because a write during an election spends its time in another stage than the disk sync.
     until("a slow write is logged", || async {
         let request = admin.request(Method::POST, CONFIG_MAPS).json(&json!({"metadata": {"generateName": "slow-"}}));
         let response = request.send().await?;
@@ -270,8 +272,8 @@ async fn check_slow_request(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-/// Makes RocksDB stop the writes to a replica's log, and waits for the alarm. Named pipes take the names of its next tables, so
-/// a flush never returns from opening its file. Returns these pipes.
+/// Makes RocksDB stall the writes to a replica's Raft log, and waits for the alarm. It creates named pipes with the
+/// names of the next SST files, so that a flush blocks when it opens its file. Returns these pipes.
 async fn stall_log(cluster: &Cluster, id: u16) -> Result<Vec<PathBuf>> {
     let log_dir = cluster.replica(id)?.data_dir.join("log");
     let tables = (1..200).map(|number| log_dir.join(format!("{number:06}.sst")));

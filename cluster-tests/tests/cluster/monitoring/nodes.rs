@@ -124,7 +124,8 @@ async fn check_access(cluster: &Cluster) -> Result<()> {
     scraper.get("/stats/summary").await?.expect(403)?;
     scraper.get("/containerLogs/default/web/main").await?.expect(401)?;
 
-    // A copy of the Node in another cluster reaches the agent, but none of its metrics.
+    // Another cluster registers a Node with this agent's address and certificate. Requests through that Node reach the
+    // agent, but get none of its metrics.
     let wanted = json!({"name": "other", "pod_cidr": "10.70.0.0/16", "node_cidr_prefix": 24});
     let other = cluster.tenant(1)?.post("/api/clusters", &wanted).await?.expect(201)?;
     let other = text(&other["id"]);

@@ -40,7 +40,7 @@ fn find_line(cluster: &Cluster, replica: u16, message: &str, span: &Value) -> Re
 async fn follower_and_leader_log_the_id_of_a_request() -> Result<()> {
     let cluster = start_with_debug_log(3).await?;
     let small = json!({"metadata": {"generateName": "a"}});
-    // A large write is planned on another thread, to which the span has to follow.
+    // The transaction of a large write is prepared on another thread, which must log in the request's span too.
     let large = json!({"metadata": {"generateName": "a"}, "data": {"a": "a".repeat(20_000)}});
 
     for (id, path, body, message) in [

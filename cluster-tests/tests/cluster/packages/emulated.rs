@@ -21,11 +21,11 @@ fn the_readme_works_on_arm64() -> Result<()> {
 
     let blocks = load_readme_with_failover()?.blocks;
     let commands: String = blocks.iter().map(|block| block.text.as_str()).collect();
-    // The machine has no registry, and `quiltd dev` has these images for that case.
+    // Use the demonstration images that are built into `quiltd dev`, because the emulated machine has no registry.
     let commands = commands.replace("nginx:1.21", "demo:1").replace("nginx:1.22", "demo:2");
     std::fs::write(inputs.path().join("readme.sh"), commands)?;
 
-    // The machine's clock runs at a quarter of the real speed.
+    // The timeout is measured by the emulated machine's clock, which runs at a quarter of the real speed.
     let output = Command::new(Path::new(SOURCES).join("scripts/vm"))
         .args(["timeout", "--foreground", "7m", "bash", "tests/cluster/packages/emulated.sh"])
         .arg(inputs.path())

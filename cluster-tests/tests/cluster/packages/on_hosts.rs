@@ -156,7 +156,7 @@ async fn the_manual_works_under_the_real_units() -> Result<()> {
             hosts.follow_page(page).await?;
         }
 
-        // systemd restarts a unit that crashes, so only the journal would show a crash.
+        // Search the journal for crashes. Nothing else would show one, because systemd restarts a unit that crashes.
         for n in 1..=4 {
             expect_on(hosts, n, "journalctl --unit 'quiltd*' | sed -n '/Scheduled restart job/p'", "").await?;
         }
@@ -214,7 +214,8 @@ async fn systemd_restarts_a_replica_that_hangs() -> Result<()> {
     .await
 }
 
-/// Checks that the replica that the page has started from the image serves without root, and stops when asked.
+/// Checks the replica that the page about installation has started from the container image: it serves without root,
+/// and stops when asked.
 async fn check_container(hosts: &Hosts) -> Result<()> {
     until("the container is ready", || hosts.run("curl --fail --insecure https://10.0.0.5:6443/readyz")).await?;
     expect_on(hosts, 5, "stat -c '%u %a' /srv/quiltd/data; ctr task kill quiltd", "65532 700").await?;

@@ -13,7 +13,7 @@ const RESTORE: &str = "/quilt/restore";
 const NAMESPACE: &str = "/api/v1/namespaces/shop";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/shop/deployments";
 
-/// A large namespace has 250 Deployments. Ten times as many no longer fit into one transaction.
+/// A large namespace has 250 Deployments. This test uses ten times as many, which no longer fit into one transaction.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_gets_ten_times_a_large_namespace_back() -> Result<()> {
     restore_undo_and_copy(2_500).await

@@ -1,5 +1,6 @@
-//! A model-based test of local volumes. It takes random steps on claims, volumes and agents, and checks that no Pod
-//! starts on a directory other than the one with its claim's data, and that no bound or retained volume loses data.
+//! A model-based test of local volumes. It takes random steps on PersistentVolumeClaims, volumes and agents, and checks
+//! that no Pod starts on a directory other than the one with its claim's data, and that no bound or retained volume
+//! loses data.
 //!
 //! A volume's data is one file, `token`, which contains the volume's handle (the name of its directory). Only
 //! [`Step::Await`] waits for an agent, so the other steps interrupt the agents in the middle of their work.
@@ -20,7 +21,7 @@ use super::agents::{NODES, prepare_agent};
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 const VOLUMES: &str = "/api/v1/persistentvolumes";
-/// The most volumes at a time. With more, several steps would rarely meet the same volume.
+/// The maximum number of volumes at a time. With more, consecutive steps would rarely act on the same volume.
 const DATA_MAX: usize = 4;
 
 #[derive(Debug, Clone, Copy)]
@@ -72,7 +73,7 @@ const STEPS: [(Step, usize); 13] = [
 /// What a volume's directory should contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Content {
-    /// The first Pod may not have run yet.
+    /// The first Pod, which writes the token, may not have run yet.
     Unknown,
     Token,
     Lost,
@@ -301,7 +302,8 @@ impl Model {
     }
 
     /// Binds a new claim to a new volume with the same handle. The former volume is deleted here if it is retained.
-    /// Otherwise it has to be reclaimed automatically, without the data.
+    /// Otherwise quiltd has to delete the former volume by itself, but must leave the directory, which the new volume
+    /// uses.
     async fn attach(&mut self, data: &mut VolumeData) -> Result<()> {
         let former = data.path();
         let keeps_name = data.is_retained && data.volume == data.handle && self.rng.percent(50);

@@ -1,5 +1,5 @@
-//! A model-based test of the recovery of volumes. It mixes the commands with which users get data back with faults, in
-//! any order, and checks three promises:
+//! A model-based test of the recovery of volumes. It runs the commands with which users get data back, mixed with
+//! faults in any order, and checks three promises:
 //!
 //! - Data is removed only if a user has deleted it, has not undone that, and the retention time is over.
 //! - A command that exits with 0 has done what it says.
@@ -28,7 +28,7 @@ use self::world::World;
 enum Step {
     /// Creates the namespace and the StatefulSet of an application that has none.
     Deploy,
-    /// Adds a row to the application's data.
+    /// Adds a *row*, which is a numbered file, to the application's data.
     Write,
     /// Deletes the claim and its Pod, so that the StatefulSet makes an empty claim.
     DeleteClaim,
@@ -48,7 +48,7 @@ enum Step {
     RestoreControlPlane,
     DeleteFileInBucket,
     TruncateFileInBucket,
-    /// A file decays without a new size or time, and the user verifies the backups.
+    /// A file in the bucket is corrupted without a change of its size or time, and the user verifies the backups.
     DecayFileInBucket,
     /// Leaves no room for a restore, but enough to retain the data of deleted claims.
     NarrowDisk,
@@ -85,8 +85,8 @@ const STORIES: [&[Step]; 6] = {
     ]
 };
 
-/// A notable situation that a run has reached. The short test must reach all of them, which proves that it exercises
-/// the recovery.
+/// A notable situation that a run has reached. `run_stories` must reach all of them, which proves that it exercises the
+/// recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Situation {
     /// The backup from which the control plane was restored has a pending deletion of data. That deletion was undone

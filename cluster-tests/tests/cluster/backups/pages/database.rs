@@ -46,8 +46,8 @@ kubectl -n shop wait pod/db-0 --for condition=Ready --timeout 3m
 [ "$(kubectl -n shop get pod db-0 -o 'jsonpath={.spec.nodeName}')" = $other ]
 "#;
 
-/// Checks that the bank is consistent. Each transfer adds its amount to an account, a teller, a branch and the history,
-/// so the four sums are equal.
+/// Checks that pgbench's database `bank` is consistent. Each transfer adds its amount to an account, a teller, a branch
+/// and the history, so the sums over these four tables are equal.
 const CHECK_BANK: &str = r#"
 [ "$(newest dumps-db-0 consistency)" = one-moment ]
 [ $(count_transfers) -ge $(< transfers) ]
@@ -58,9 +58,9 @@ sql '\c bank
 in_pod pg_amcheck -U postgres --install-missing --heapallindexed --parent-check bank
 "#;
 
-/// Deletes the claim with the data, so that the Pod loads the dump. The first load is killed when it has the table of
-/// the orders but not its rows, and the second fails at the same place. An earlier backup, which lacks the second
-/// order, is then restored.
+/// Deletes the claim with the database's files, so that the Pod loads the dump. The first load is killed when it has
+/// created the page's table `orders` but not its rows, and the second load fails at the same place. The script then
+/// restores an earlier backup of the dump, which lacks the order `desk`, and inserts that order again.
 const FAIL_LOADS: &str = r#"
 good=$(newest dumps-db-0 id)
 dump=/var/lib/quilt-agent/volumes/$(volume_of dumps-db-0)/all.sql

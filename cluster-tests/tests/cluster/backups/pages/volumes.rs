@@ -1,5 +1,8 @@
 //! Runs the manual's pages about backups and restores of volumes, on simulated hosts. Between the pages' commands, the
 //! scripts here kill agents, damage the bucket and fill disks.
+//!
+//! Agents back up volumes with restic. A *repository* is the restic repository of one PersistentVolumeClaim, in the S3
+//! bucket.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
@@ -142,8 +145,8 @@ kubectl annotate pod db-0 volumes.quilt.sh/before-backup- volumes.quilt.sh/after
 take
 "#;
 
-/// Checks that backups are still listed without a catalogue, as release 0.4.0 wrote them, and after a copy has changed
-/// the times of their files.
+/// Checks that backups are still listed without the repository's directory `catalog`, which release 0.4.0 did not
+/// write, and after a snapshot file was uploaded again, which changes its modification time.
 const FORGET_CATALOGUE: &str = r#"
 list() { quiltd backup volume list data-db-0 -o json | jq -c '[.backups[] | [.id, .volume]]'; }
 before=$(list)

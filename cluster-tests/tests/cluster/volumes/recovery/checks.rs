@@ -24,7 +24,7 @@ impl Model {
         self.await_expiry().await?;
 
         let settled = until("the world is as the ledger says", || async {
-            // The inner error ends the retries.
+            // Return lost data as an error inside `Ok`, so that `until` stops retrying.
             if let Err(loss) = self.check_disks() {
                 return Ok(Err(loss));
             }
@@ -108,8 +108,8 @@ impl Model {
         Ok(())
     }
 
-    /// Checks that users can find all data: deleted data and backups in the catalogue, and all other data without a
-    /// claim in the list of orphans.
+    /// Checks that users can find all data: deleted data and backups in the output of `quiltd backup volume list`, and
+    /// all other data without a claim in the list of orphans.
     async fn check_reachability(&self) -> Result<()> {
         let unbound = self.ledger.data.iter().filter(|data| !self.ledger.is_bound(&data.place));
         let (deleted, orphaned): (Vec<_>, Vec<_>) = unbound.partition(|data| data.deleted_at.is_some());

@@ -48,9 +48,10 @@ pub(super) struct Backup {
     pub(super) repository: String,
     pub(super) epoch: u32,
     pub(super) rows: Rows,
-    /// Whether its repository was damaged after it was taken. Only then may its restore fail.
+    /// Whether the backup's restic repository was damaged after the backup was taken. Only then may a restore fail
+    /// because of damage.
     pub(super) is_suspect: bool,
-    /// Whether its repository was already damaged when it was taken.
+    /// Whether the backup's restic repository was already damaged when the backup was taken.
     pub(super) follows_damage: bool,
 }
 
@@ -67,7 +68,7 @@ pub(super) struct SavedState {
     pub(super) file: PathBuf,
     pub(super) bindings: BTreeMap<App, Place>,
     pub(super) deletions: Vec<(Place, Duration)>,
-    /// The epoch in which the backup was taken, after the epochs that it descends from.
+    /// The epochs that the saved state descends from, followed by the epoch in which the backup was taken.
     lineage: Vec<u32>,
 }
 

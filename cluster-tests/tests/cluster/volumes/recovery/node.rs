@@ -19,8 +19,9 @@ use crate::volumes::agents::prepare_agent;
 /// The script that mounts the tmpfs, and then keeps its mount namespace alive.
 const HOLD_DISK: &str =
     r#"mkdir -p -m 700 "$0" && mount -t tmpfs -o size=64m,mode=700 tmpfs "$0" && echo mounted && exec cat"#;
-/// The free space of a disk with `Room::Narrow`, 17.5 MiB. The agent removes the retained data of deleted claims when
-/// less than a quarter of the disk is free, and a restore has to leave 18 MiB.
+/// The free space of a disk with `Room::Narrow`, 17.5 MiB. That is too little for a restore, which has to leave 18 MiB
+/// free. It is more than a quarter of the disk (16 MiB), below which the agent removes the retained data of deleted
+/// claims.
 const NARROW_BYTES: u64 = 35 << 19;
 /// The file that takes up space on the disk.
 const BALLAST: &str = ".ballast";
@@ -103,8 +104,8 @@ impl Node {
         Ok(())
     }
 
-    /// Removes the files of restic's cache, so that restic has to write before it can read. The directories stay, since
-    /// restic would otherwise run without a cache.
+    /// Removes the files of restic's cache, so that restic has to write to the full disk before it can read a backup.
+    /// The directories stay, since restic would otherwise run without a cache.
     fn empty_cache(&self) -> Result<()> {
         let has_hash = |path: &PathBuf| path.file_name().is_some_and(|name| name.len() == 64);
         for path in files::walk(&self.volumes.join(".cache")).unwrap_or_default() {

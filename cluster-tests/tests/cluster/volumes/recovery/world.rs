@@ -127,8 +127,8 @@ impl World {
     pub(super) async fn restore_control_plane(&mut self, file: &Path) -> Result<()> {
         self.cluster.kill(1).await?;
 
-        // A restore begins a new epoch, whose identifier is the time of this command. So the command needs the
-        // replica's shifted clock.
+        // Run the command with the replica's shifted clock, because a restore identifies the new generation of the
+        // control plane (its epoch) by the time of the command.
         let clock = self.cluster.shim(1)?.environment().map(|(name, value)| format!("{name}='{}'", value.display()));
         let line = format!(
             "{} quiltd backup restore '{}' --yes --data-dir '{}' --initial-cluster 1={}",

@@ -22,8 +22,8 @@ pub(super) enum Damage {
 }
 
 impl Model {
-    /// Takes a backup of the application's claim. It may fail only on a full disk: a damaged repository has to be
-    /// repaired.
+    /// Takes a backup of the application's claim. The backup may fail only on a full disk. If the repository is
+    /// damaged, the command has to repair it and succeed.
     pub(super) async fn take_backup(&mut self, app: App) -> Taken {
         let Some(data) = self.ledger.find_data_of(app) else { return Ok(None) };
         let output = self.world.cli.shell(&format!("quiltd backup volume take {CLAIM} --namespace {app}")).await?;

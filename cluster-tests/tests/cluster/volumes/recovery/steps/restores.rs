@@ -26,8 +26,9 @@ pub(super) enum Disturbance {
 }
 
 impl Model {
-    /// Restores a random backup of the application, sometimes to the other node. A failure needs a reason, and must
-    /// leave the Pod alone.
+    /// Restores a random backup of the application, sometimes to the other node. The restore may fail only for lack of
+    /// disk space, after Ctrl-C, or if the backup may be damaged. A failed restore must leave the application's Pod
+    /// alone.
     pub(super) async fn restore_backup(&mut self, app: App, disturbance: Option<Disturbance>) -> Taken {
         let Some(present) = self.ledger.bindings.get(&app).cloned() else { return Ok(None) };
         let backups: Vec<_> = self.ledger.backups.iter().filter(|backup| backup.app == app).cloned().collect();
@@ -63,7 +64,7 @@ impl Model {
             self.situations.insert(Situation::RestoreMeetsDamage);
         }
 
-        // The Pod must also outlive the removal of the new volume.
+        // `check` waits until the failed restore's new volume is removed. The Pod must outlive that removal too.
         self.check().await?;
         if let Some(before) = pod_before {
             let after = self.world.find_pod(app).await?;
