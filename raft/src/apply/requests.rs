@@ -10,6 +10,8 @@
 //!
 //! The leader's *meter* checks each write against the budget of its tenant. *Cluster time* is the clock that leaders
 //! stamp on log entries; a request expires by it.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

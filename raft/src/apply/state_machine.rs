@@ -1,7 +1,8 @@
-//! openraft's state machine on top of [`quilt_state::Machine`]: applies committed entries in batches, then notifies the
-//! waiting parts, always in the same order: rows, meter, horizon, watchers, this replica's requests, forwarded requests.
+//! openraft's state machine on top of [`quilt_state::Machine`]: applies committed entries in batches.
 //!
-//! The *meter* counts what each tenant stores. The *horizon* tells readers which revisions can be read.
+//! Each batch is first written to the store. Then the meter and the horizon are updated, and then watchers, this
+//! replica's requests and forwarded requests are notified, always in this order. The *meter* counts what each tenant
+//! stores. The *horizon* tells readers which revisions can be read.
 
 use std::io;
 use std::sync::Arc;
@@ -185,8 +186,8 @@ impl Applier {
         });
 
         let began = TypeConfig::now();
-        // Announce which rows these entries remove before applying them, so that a concurrent reader does not take the
-        // missing rows for the real state.
+        // These entries may remove old versions that a concurrent read at an earlier revision needs. Announce that first,
+        // so that such a read fails instead of returning an incomplete result.
         let changing = listeners.applied.metering().changing();
         listeners.applied.announce_removals(entries.clone());
 

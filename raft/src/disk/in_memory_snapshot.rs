@@ -1,4 +1,6 @@
 //! [`InMemorySnapshot`]: a snapshot of a state that is kept in memory, with all of its rows as one file.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
 //! [`Parts`]: the storage that a replica is opened with.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use std::sync::Arc;
 

@@ -4,6 +4,8 @@
 //!
 //! A cluster's *floor* is the revision up to which its history has been compacted. The *window* is the time for which
 //! history is kept. *Cluster time* is the clock that leaders stamp on log entries, by which keys expire.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

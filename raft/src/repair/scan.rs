@@ -1,5 +1,7 @@
 //! [`Scan`]: scrubs the disk. It reads the whole state and log slowly, over and over, and compares the state with the
 //! hash that apply maintains, so that damage is found before the data is needed.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

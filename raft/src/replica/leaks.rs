@@ -2,6 +2,8 @@
 //!
 //! Each process of a replica numbers its writes within a *session*. The state keeps the outcome of each write until a
 //! later write of the session acknowledges it.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use std::net::TcpListener;
 

@@ -3,6 +3,8 @@
 //! A cluster's *floor* is the oldest revision that compaction has left readable. A *feature level* is a version of the
 //! commands and formats that replicas use; it is raised once all members support it. *Cluster time* is the clock that
 //! leaders stamp on log entries. A *scan* reads all stored data in the background to find damage.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use openraft::{Instant as _, ServerState};
 use quilt_proto::ReplicaId;

@@ -5,6 +5,8 @@
 //!
 //! A *milestone* is a log index, at fixed intervals, at which every replica records the hash of its state for
 //! comparison.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! [`HashConsensus`]: compares the replicas' state hashes at the same log entry. The same entries always give the same
 //! state, so a replica that differs from the majority is damaged.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use std::collections::BTreeMap;
 

@@ -5,6 +5,8 @@
 //! up. Watchers are woken by prefix (cluster, resource, namespace or exact key), or by a *tag*, a value that the writer
 //! has attached to records of a resource. The watchers with the same filter share a *slot*. The hub knows keys,
 //! revisions and opaque tags, but no kinds.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

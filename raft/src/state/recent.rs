@@ -1,5 +1,7 @@
 //! [`Recent`]: an index of when each resource was written, and a cache of small records that most requests read. With
 //! both, a reader can often prove without the store that nothing has changed.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;

@@ -1,5 +1,7 @@
 //! [`Admin`]: changes to the control plane itself. Any replica accepts them, the leader carries them out, and repeating
 //! one is safe.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 mod reply;
 

@@ -3,6 +3,8 @@
 //! A meter learns of every stored version of a record. Apply reports the new versions. A scan reports the versions that
 //! exist at a start or come with a snapshot. The scan takes turns with apply, a page at a time, so nothing waits for
 //! its end.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock};

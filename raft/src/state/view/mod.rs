@@ -2,6 +2,8 @@
 //! open in the database.
 //!
 //! A cluster's *floor* is its oldest revision that compaction has left readable.
+//!
+//! A *row* is one key with its value in the database that stores the state.
 
 mod pending;
 
