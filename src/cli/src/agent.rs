@@ -108,7 +108,7 @@ struct ContainerFlags {
     /// Name of the link that has the first address of the node's subnet; quilt0 by default.
     #[arg(long, value_name = "NAME")]
     bridge_name: Option<String>,
-    /// Port of the DNS server for pods, on that address; 1053 by default.
+    /// Port of the DNS server for pods, on the first address of the node's subnet; 1053 by default.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     dns_port: Option<u16>,
     /// Limit for all that pods send off the node, in Mbit/s; 0, the default, means no limit.

@@ -104,10 +104,10 @@ enum ClusterVerb {
         /// Time without a heartbeat after which a node is marked not ready.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         node_timeout: Option<Duration>,
-        /// Time after that until the placements of workloads move to other nodes.
+        /// Time from when a node is marked not ready until its placements move to other nodes.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         placement_grace: Option<Duration>,
-        /// The same for new Kubernetes Pods without tolerations of their own.
+        /// Like --placement-grace, for new Kubernetes Pods without tolerations of their own.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         pod_toleration: Option<Duration>,
     },

@@ -94,12 +94,13 @@ pub(crate) struct Server {
     /// How long earlier versions of objects are kept, from 75s to 24h, while they fit into 1 GiB. The leader's value applies.
     #[arg(long, env = "QUILTD_HISTORY_WINDOW", default_value = "1h", value_parser = super::history::parse_window, value_name = "DURATION")]
     history_window: std::time::Duration,
-    /// Memory that this replica may use; a cluster that does not fit is set aside. By default the limit of its cgroup, or
-    /// the host's memory.
+    /// Memory that this replica may use; the controllers and the scheduler of a cluster that does not fit are stopped.
+    /// By default the limit of its cgroup, or the host's memory.
     #[arg(long, env = "QUILTD_MEMORY_LIMIT", value_parser = bytes, value_name = "SIZE")]
     memory_limit: Option<u64>,
-    /// Where webhooks may be: a host that URLs may name, with port 443 by default, or a Pod network of tenants' clusters
-    /// that replicas have a route to, such as 10.42.0.0/16; repeatable. Pods of agents need neither.
+    /// Where webhooks may be: a host that URLs may name, with port 443 by default, or a Pod network of tenants'
+    /// clusters that replicas have a route to, such as 10.42.0.0/16; repeatable. Webhooks in Pods that a quiltd agent
+    /// runs need no entry.
     #[arg(long, env = "QUILTD_WEBHOOK_ALLOW", value_delimiter = ',', value_name = "HOST[:PORT]")]
     webhook_allow: Vec<WebhookAllow>,
     /// Connect to nodes, and to endpoints of Services without an agent, only in this network, such as 10.0.0.0/16;

@@ -22,15 +22,16 @@ const FIRST_KEYS: [&str; 2] = ["quilt:admin", "quilt:tenant:default"];
 
 /// List the last commands that changed a cluster, or take one back.
 ///
-/// A command is one run of kubectl, Helm or another program. Its undo deletes what it created, and puts back what it changed
-/// or deleted. What others have changed since stays; if that is the same field, the undo names it and changes nothing.
+/// A command is one run of kubectl, Helm or another program. Its undo deletes what it created, and puts back what it
+/// changed or deleted. What others have changed since stays; if they changed a field that the command changed too, the
+/// undo names that field and changes nothing.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd undo\n  quiltd undo 4711\n  quiltd undo last --namespace shop --dry-run")]
 pub(crate) struct Undo {
     /// The command to take back: its ID, the revision of any of its changes, or last. Without it, they are listed.
     #[arg(value_name = "COMMAND", value_parser = Choice::parse)]
     command: Option<Choice>,
-    /// List, or take the last of, the commands that wrote in this namespace.
+    /// Consider only commands that wrote in this namespace, for the list and for undoing the last one.
     #[arg(short, long, value_parser = NonEmptyStringValueParser::new())]
     namespace: Option<String>,
     /// Include programs with a service account, such as operators.

@@ -32,8 +32,8 @@ pub(crate) const ADMIN_KEY_PREFIX: &str = "qa_";
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Connection options")]
 pub(crate) struct Connection {
-    /// URL of a replica; several, separated by commas or by repeating the flag, are tried in order, and then those
-    /// that were learned from them.
+    /// URL of a replica; several, separated by commas or by repeating the flag, are tried in order, and then the other
+    /// replicas that they have reported.
     #[arg(
         long,
         global = true,
@@ -50,8 +50,8 @@ pub(crate) struct Connection {
     /// File with the API key: the admin key, or for a tenant's clusters a key or token of the tenant.
     #[arg(long, global = true, env = "QUILTD_TOKEN_FILE", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// File with a tenant's API key, for what needs one while --token-file has the admin key; without it, that is done
-    /// as the tenant default.
+    /// File with a tenant's API key, for requests that need one while --token-file has the admin key; without it, they
+    /// are made as the tenant named default.
     #[arg(long, global = true, env = "QUILTD_TENANT_KEY_FILE", value_name = "FILE")]
     pub(crate) tenant_key_file: Option<PathBuf>,
     /// How long to wait for a response, such as 500ms, 5s or 2m.

@@ -46,10 +46,10 @@ pub(crate) struct Dev {
     /// API port of replica 1; the other replicas use the ports after it. 0 picks free ports.
     #[arg(long, default_value_t = 6443, value_name = "PORT")]
     api_port: u16,
-    /// Plain-HTTP port of replica 1, on loopback only; further replicas and 0 as with --api-port.
+    /// Plain-HTTP port of replica 1, on loopback only; the other replicas use the ports after it. 0 picks free ports.
     #[arg(long, default_value_t = 8080, value_name = "PORT")]
     http_port: u16,
-    /// Raft port of replica 1; further replicas and 0 as with --api-port.
+    /// Raft port of replica 1; the other replicas use the ports after it. 0 picks free ports.
     #[arg(long, default_value_t = 7443, value_name = "PORT")]
     peer_port: u16,
     /// Start the replicas with --kv-api.

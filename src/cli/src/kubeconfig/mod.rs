@@ -54,9 +54,10 @@ fn loopback(text: &str) -> Result<SocketAddr, String> {
 
 /// Print a kubeconfig for the built-in cluster or for a Quilt cluster.
 ///
-/// It contains what is in --token-file: the admin key, or an API key or token of a tenant. With --user it contains a new
-/// client certificate instead, for which the key in --token-file is only used to request and approve it. What the user
-/// may do is up to the roles of the cluster. With a COMMAND it runs that for the credential, and needs no key.
+/// It contains what is in --token-file: the admin key, or an API key or token of a tenant. With --user it contains a
+/// new client certificate instead, for which the key in --token-file is only used to request and approve it. What the
+/// user may do is up to the roles of the cluster. With a COMMAND, clients run that command to get their credential, and
+/// no key is needed.
 ///
 /// Its server is the control plane's shared name if there is one, or else the first --address. With --failover it is a
 /// local proxy, which clients start by themselves.
@@ -80,7 +81,7 @@ pub(crate) struct Kubeconfig {
     /// Let clients survive the failure of a replica; they need quiltd on their host.
     #[arg(long)]
     failover: bool,
-    /// Loopback address of the proxy; by default a port that follows from the control plane.
+    /// Loopback address of the proxy; by default a port that is always the same for this control plane.
     #[arg(long, value_parser = loopback, value_name = "IP:PORT", requires = "failover")]
     listen: Option<SocketAddr>,
     /// The proxy stops after this time without a connection.

@@ -36,8 +36,8 @@ pub(crate) struct Login {
     /// File with a token of quiltd setup token login, or - for standard input.
     #[arg(long, value_name = "FILE")]
     join_file: Option<PathBuf>,
-    /// Name of this login and of its context in the kubeconfig; the current one by default, and at first quilt. All
-    /// commands read the variable.
+    /// Name of this login and of its context in the kubeconfig; by default the current one, or quilt for the first
+    /// login. All commands read QUILTD_CONTEXT.
     #[arg(long, env = stored::CONTEXT, value_parser = context_name, value_name = "NAME")]
     context: Option<String>,
     /// Name of the new key, for its list and the audit log; USER@HOST by default.

@@ -21,7 +21,8 @@ pub(crate) struct Audit {
 enum AuditVerb {
     /// Check that no line was changed or removed. Exit code 1 if one was.
     ///
-    /// Lines that were removed at the end are noticed by the hidden file beside the log, such as .audit.log.end.
+    /// Lines that were removed at the end are detected by comparing with the hidden file beside the log, such as
+    /// .audit.log.end.
     #[command(
         after_help = "Examples:\n  quiltd operator audit check /var/log/quiltd/audit.log\n  quiltd operator audit check /var/log/quiltd/audit-*.log /var/log/quiltd/audit.log"
     )]

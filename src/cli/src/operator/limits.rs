@@ -39,7 +39,7 @@ enum LimitsVerb {
     /// Stop limiting the requests of users. The numbers are kept.
     #[command(after_help = "Examples:\n  quiltd operator limits off")]
     Off,
-    /// Change numbers. All are for one user and one window, unless the option says otherwise.
+    /// Change the limits. Each counts the requests of one user in one time window, unless the option says otherwise.
     #[command(after_help = "Examples:\n  quiltd operator limits set --list 500 --write 200")]
     Set(Numbers),
     /// Give certain users, groups or namespaces a limit of their own, for all classes of requests together.

@@ -29,8 +29,8 @@ use crate::operator::restore::{self, TargetReplica, text};
 /// Recover from the permanent loss of a majority of the replicas.
 ///
 /// Stop the surviving replicas and run collect on each; run plan with the files they wrote; run apply on the replica
-/// that the plan names. Start it, run verify, and let new replicas join by token. Writes that only lost replicas had are
-/// lost: if a majority can still be started, do that instead.
+/// that the plan names. Start it, run verify, and let new replicas join by token. Writes that only lost replicas had
+/// are lost: if a majority can still be started, start it instead of recovering.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator recover collect --data-dir /var/lib/quiltd > cp-1.json\n  quiltd operator recover plan cp-1.json cp-2.json > plan.json\n  quiltd operator recover apply plan.json --data-dir /var/lib/quiltd\n  quiltd operator recover verify plan.json --ca ca.crt --token-file admin.key"
@@ -42,7 +42,7 @@ pub(crate) struct Recover {
 
 #[derive(Debug, Subcommand)]
 enum RecoverVerb {
-    /// Print what data a stopped survivor has, as JSON. Changes nothing.
+    /// Print what data a surviving replica has, once it is stopped, as JSON. Changes nothing.
     #[command(after_help = "Examples:\n  quiltd operator recover collect > cp-1.json")]
     Collect {
         /// Data directory of the survivor.

@@ -30,7 +30,7 @@ use crate::confirm::Confirm;
 use crate::format::Output;
 use crate::server::member;
 
-/// Restore a control plane from a backup, in a new epoch.
+/// Restore a control plane from a backup. This starts a new epoch: replicas from before the restore are refused.
 ///
 /// With --root-key, an empty directory on any host becomes a single replica, with certificates and server.env. Start it,
 /// and let the others join by token. The CA, the admin key, kubeconfigs and agents stay valid. Stop all old replicas first.
@@ -56,10 +56,11 @@ pub(super) struct Restore {
     target: TargetReplica,
     #[command(flatten)]
     addresses: Addresses,
-    /// Epoch that the first restore printed; a new one by default.
+    /// Epoch that the restore of the first replica printed; a new one by default.
     #[arg(long, value_name = "EPOCH")]
     epoch: Option<EpochName>,
-    /// Make a copy that only reads the bucket: it can restore claims, and changes nothing of the original's backups.
+    /// Restore a copy of the control plane that only reads the bucket: it can restore claims, and changes nothing of
+    /// the original's backups.
     #[arg(long)]
     rehearsal: bool,
     /// Check everything, print what would change, and change nothing.

@@ -40,7 +40,8 @@ enum TokenKeysVerb {
     /// Sign new tokens with a new key. Tokens of the old keys stay valid.
     #[command(after_help = "Examples:\n  quiltd operator token-keys rotate --ca ca.crt --token-file admin.key")]
     Rotate,
-    /// Revoke all tokens of a key, on every replica. Secrets with one get a new token. Asks for confirmation.
+    /// Revoke all tokens of a key, on every replica. Secrets that hold such a token get a new one. Asks for
+    /// confirmation.
     #[command(
         after_help = "Examples:\n  quiltd operator token-keys retire 0f0e8c1a-77b2-4f0e-9a55-2c1d4f6a8e90 --yes --ca ca.crt --token-file admin.key"
     )]

@@ -41,8 +41,8 @@ pub(crate) struct Setup {
 enum Verb {
     /// Run a replica and a node on this host, and connect kubectl to them.
     ///
-    /// Without a token it starts a new cluster, which further hosts can join at any time. It takes the flags of quiltd server
-    /// and quiltd agent; set data-dir and metrics-listen in their files. It can be repeated.
+    /// Without a token it starts a new cluster, which further hosts can join at any time. It takes the flags of quiltd
+    /// server and quiltd agent; set data-dir and metrics-listen in their configuration files. It can be repeated.
     #[command(
         with_both_roles(),
         after_help = "Examples:\n  quiltd setup host --install-packages\n  quiltd setup host --pod-cidr 10.42.0.0/16 --service-cidr 10.43.0.0/16 --addon traefik\n  quiltd setup host --join-file -"
@@ -50,9 +50,9 @@ enum Verb {
     Host(Host),
     /// Run a replica on this host: the first of a new control plane, one that joins, or the one whose data is here.
     ///
-    /// It checks the host, stores the flags of quiltd server that it is given, writes the unit quiltd, starts it, and waits
-    /// until it serves. The first replica prints tokens for two more, for nodes, and for quiltd login. It can be repeated,
-    /// and never restarts a replica that runs.
+    /// It checks the host, stores the flags of quiltd server that it is given, writes the unit quiltd, starts it, and
+    /// waits until it serves. The first replica prints tokens for two more replicas, for nodes, and for quiltd login.
+    /// It can be repeated, and never restarts a replica that runs.
     #[command(
         after_help = "Examples:\n  quiltd setup server\n  quiltd setup server --join-file -\n  quiltd setup server --node-allow 10.0.0.0/16\n  quiltd setup server --remove"
     )]

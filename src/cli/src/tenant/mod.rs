@@ -25,7 +25,7 @@ use crate::listing::{cell, timestamp};
 /// Create, list, disable and delete tenants, create API keys and tokens for them, and set their budgets.
 ///
 /// A tenant owns Quilt clusters. Its API key gives access to them, on both the Quilt API and the Kubernetes API, and is
-/// shown once. So does a token, for a limited time. A tenant is given by its name or its ID.
+/// shown once. A token gives the same access for a limited time. A tenant is given by its name or its ID.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd tenant create acme --ca ca.crt --token-file admin.key\n  quiltd tenant list --ca ca.crt --token-file admin.key\n  quiltd tenant create acme -o jsonpath={.api_key} --ca ca.crt --token-file admin.key > acme.key"

@@ -20,14 +20,15 @@ use crate::status::feature_level;
 
 /// Finish an upgrade that was made with quiltd operator restart --hold.
 ///
-/// The leader takes a backup and raises the feature level. From then on the earlier release cannot read the data.
+/// The leader takes a backup and raises the feature level, the version of the data format. From then on the earlier
+/// release cannot read the data.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd operator finalize --dry-run\n  quiltd operator finalize --yes")]
 pub(crate) struct Finalize {
     /// Only print what would change.
     #[arg(long)]
     dry_run: bool,
-    /// How long to wait for the backup and the new level.
+    /// How long to wait for the backup and for the feature level to rise.
     #[arg(long, default_value = "10m", value_parser = duration, value_name = "TIME")]
     wait_timeout: Duration,
     #[command(flatten)]

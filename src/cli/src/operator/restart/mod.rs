@@ -27,9 +27,9 @@ const NAMED_MAX: usize = 20;
 
 /// Restart all replicas, one after the other, for an upgrade or a changed configuration.
 ///
-/// After a backup, each replica checks the quiltd that is now installed on its host and its configuration, and executes
-/// it. Followers go first, and the next one only when all serve again. A failed check stops the restart, and that replica
-/// keeps running. The replicas go on by themselves if this command ends.
+/// After a backup, each replica checks its configuration and the quiltd that is now installed on its host, and executes
+/// that program. Followers restart first, and each replica waits until all others serve again. A failed check stops the
+/// restart, and that replica keeps running. The replicas go on by themselves if this command ends.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator restart --dry-run\n  quiltd operator restart --agents --hold --yes\n  quiltd operator restart --resume\n  quiltd operator restart --cancel"
@@ -41,7 +41,8 @@ pub(crate) struct Restart {
     /// Only the agents of the clusters with these IDs, separated by commas; those of all tenants by default.
     #[arg(long, requires = "agents", value_delimiter = ',', value_name = "ID")]
     cluster: Vec<String>,
-    /// Keep the feature level until quiltd operator finalize, so that the earlier release can still read the data.
+    /// Do not raise the feature level (the version of the data format) until quiltd operator finalize, so that the
+    /// earlier release can still read the data.
     #[arg(long)]
     hold: bool,
     /// Take no backup before the first replica restarts.
@@ -53,7 +54,7 @@ pub(crate) struct Restart {
     /// Follow the running restart, or continue one that has failed or was cancelled.
     #[arg(long, conflicts_with_all = ["agents", "hold", "no_backup"])]
     resume: bool,
-    /// Restart no further replica or agent. A hold stays.
+    /// Restart no further replica or agent. An earlier --hold stays in effect.
     #[arg(long, conflicts_with_all = ["agents", "hold", "no_backup", "restart_command", "resume", "dry_run"])]
     cancel: bool,
     /// Only print the plan.

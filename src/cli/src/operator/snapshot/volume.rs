@@ -95,7 +95,7 @@ enum VolumeVerb {
     /// Have the node of a claim read all its backups, and check them.
     #[command(after_help = "Examples:\n  quiltd operator snapshot volume verify data-db-0 --namespace shop")]
     Verify(Named),
-    /// Delete the backups of a claim that it no longer keeps, as happens once a day, and its damaged ones. Asks for confirmation.
+    /// Delete a claim's expired backups, as happens once a day, and also its damaged ones. Asks for confirmation.
     #[command(after_help = "Examples:\n  quiltd operator snapshot volume prune data-db-0 --namespace shop --yes")]
     Prune {
         #[command(flatten)]

@@ -31,8 +31,9 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// List, adopt or remove data on nodes that no claim has and that nothing deletes.
 ///
-/// These are directories that the control plane does not know, and released volumes with the policy Retain. A restore of the
-/// control plane leaves both: volumes that are newer than its backup, and deletions that may have been undone since.
+/// These are directories that the control plane does not know, and released volumes with the policy Retain. Both appear
+/// after a restore of the control plane. It does not know volumes that were created after its backup. It also retains
+/// volumes that were being deleted at the backup, because their deletion may have been undone later.
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -54,10 +55,10 @@ enum OrphansVerb {
     Adopt {
         #[command(flatten)]
         named: NamedOrphan,
-        /// The claim, which need not exist; by default the one that the orphan has had.
+        /// The claim, which need not exist; by default the orphan's former claim.
         #[arg(long, value_parser = parse_name, value_name = "CLAIM")]
         to: Option<String>,
-        /// Namespace of that claim; by default the one that the orphan has had.
+        /// Namespace of that claim; by default that of the orphan's former claim.
         #[arg(short, long, value_parser = parse_name)]
         namespace: Option<String>,
     },

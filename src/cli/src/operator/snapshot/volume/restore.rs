@@ -25,9 +25,9 @@ use crate::scope::{Scope, TenantCluster};
 
 /// Bring claims back from their backups, or a claim from a volume that it had before.
 ///
-/// A node that suits the Pods checks its room, and fills and verifies new volumes while the application runs. Then all claims
-/// switch together, and their Pods are deleted. The former volumes are kept, so quiltd undo takes the restore back. Shows its
-/// plan and asks for confirmation.
+/// A node that suits the Pods checks its free disk space, and fills and verifies new volumes while the application
+/// runs. Then all claims switch to the new volumes together, and their Pods are deleted. The former volumes are kept,
+/// so quiltd undo takes the restore back. Shows its plan and asks for confirmation.
 #[derive(Debug, clap::Args)]
 #[command(
     group(ArgGroup::new("claims").required(true).args(["claim", "pod", "all_claims", "node"])),
@@ -52,13 +52,13 @@ pub(super) struct Restore {
     /// ID of the backup or its beginning, or the name of a kept volume; by default the newest undamaged backup.
     #[arg(long, conflicts_with_all = SEVERAL, value_parser = NonEmptyStringValueParser::new(), value_name = "ID")]
     backup: Option<String>,
-    /// Restore into the claim with this name, and leave the other one as it is.
+    /// Restore into the claim with this name, and leave the original claim as it is.
     #[arg(long, conflicts_with_all = SEVERAL, value_parser = parse_name, value_name = "CLAIM")]
     to: Option<String>,
     /// Node for the new volumes; by default their present node, or else the one that the scheduler prefers.
     #[arg(long, value_parser = parse_name, value_name = "NODE")]
     to_node: Option<String>,
-    /// Of several claims, give those an empty volume that have lost their data and have no backup.
+    /// When restoring several claims, give an empty volume to each that has lost its data and has no backup.
     #[arg(long, conflicts_with = "claim")]
     allow_empty: bool,
     /// Print the plan, and change nothing.
