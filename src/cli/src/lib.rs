@@ -185,9 +185,10 @@ fn run_command(servers: Servers) -> anyhow::Result<()> {
     if let (Command::Server(_) | Command::Agent(_), Some(data_dir)) = (&cli.command, data_dir)
         && std::env::var_os(quilt_host::config::CHECK_ONLY).is_some()
     {
+        let is_server = matches!(cli.command, Command::Server(_));
         cli.check()?;
         require_data(data_dir)?;
-        if matches!(cli.command, Command::Server(_)) {
+        if is_server {
             restart::program::check_data_level(data_dir)?;
         }
         return Ok(());
