@@ -174,8 +174,8 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "src/values/src/",
         "summary references manifest volumes event partial workload_rebalance disruption amounts document schedule size \
-         stored label_selector node_rules labels condition status go_struct field_error canonical duration env_file field int_or_string \
-         jsonpath jwt stored_json parsed_size names phase quantity scan shorten time_zone timestamp well_known",
+         stored label_selector node_rules labels condition status go_struct field_error canonical duration env_file phase field int_or_string \
+         jsonpath jwt stored_json parsed_size names quantity scan shorten time_zone timestamp well_known",
     ),
     (
         "src/server/src/",
