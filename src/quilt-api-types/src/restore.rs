@@ -10,8 +10,15 @@ use crate::history::Command;
 use crate::manifests::FieldChange;
 use crate::words::words;
 
+// Replicas of 0.4.0 report the next three facts only as notes, and the command line has to work with those replicas. So
+// these texts are part of the API, and must not change.
+
 /// The beginning of the note on a deleted object that still has finalizers.
 pub const STAYS: &str = "it stays until its finalizers are removed";
+/// The note on a restore that creates empty volumes.
+pub const VOLUMES_ARE_EMPTY: &str = "The contents of volumes are not restored.";
+/// The end of the note on a claim that does not get its data back.
+pub const WITHOUT_DATA: &str = "without the data";
 
 /// What to restore. It has one of `at`, `objects`, `undo` and `switch`. Without `resource` and `namespace`, it is about the
 /// whole cluster.
@@ -131,6 +138,9 @@ pub struct PlannedChange {
     pub fields: Vec<FieldChange>,
     /// What does not come back as it was, and warnings of admission.
     pub notes: Vec<String>,
+    /// For a claim that gets another volume: what becomes of the volume that it gives up. `notes` has this sentence too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_volume: Option<String>,
 }
 
 /// A `List` of Kubernetes, with the values of Secrets.

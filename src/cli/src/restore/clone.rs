@@ -4,7 +4,7 @@
 use anyhow::{Context, anyhow, ensure};
 use futures::FutureExt;
 use quilt_api_types::clusters::{Cluster, Clusters, NewCluster, SERVICE_CIDR};
-use quilt_api_types::restore::{self, RestoreRequest};
+use quilt_api_types::restore::{self, RestoreRequest, VOLUMES_ARE_EMPTY, WITHOUT_DATA};
 use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::signals;
 use reqwest::Method;
@@ -78,8 +78,7 @@ impl Restore {
 
         // The server's plan notes that the PersistentVolumeClaims will be empty, since it does not know that this
         // command fills them from backups afterwards. Drop those notes.
-        let is_outdated =
-            |note: &str| note.starts_with("The contents of volumes") || note.ends_with("without the data");
+        let is_outdated = |note: &str| note == VOLUMES_ARE_EMPTY || note.ends_with(WITHOUT_DATA);
         for notes in done.changes.iter_mut().map(|change| &mut change.notes).chain([&mut done.notes]) {
             notes.retain(|note| !(self.with_data && is_outdated(note)));
         }

@@ -5,6 +5,8 @@
 
 use std::fmt;
 
+use quilt_api_types::restore::WITHOUT_DATA;
+
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Note {
     /// A claim has its former volume again.
@@ -13,6 +15,8 @@ pub(super) enum Note {
     DataIsAway,
     /// A claim is switched to another volume.
     GetsVolume { volume: String },
+    /// A claim gives up a volume. `fate` is a sentence that says what becomes of that volume.
+    FormerVolume { fate: String },
     /// A claim is created again, but its former volume is gone.
     GetsEmptyVolume,
     /// An existing claim is not switched back, because its former volume is gone.
@@ -57,14 +61,14 @@ impl fmt::Display for Note {
                 "it has its volume again, but the node of that volume is missing, is not ready, or has lost the data",
             ),
             Self::GetsVolume { volume } => write!(f, "it gets the volume {volume}"),
-            Self::GetsEmptyVolume => f.write_str("its volume is gone: it gets another one, without the data"),
-            Self::StaysWithoutData => f.write_str("its volume is gone: it stays as it is, without the data"),
+            Self::GetsEmptyVolume => write!(f, "its volume is gone: it gets another one, {WITHOUT_DATA}"),
+            Self::StaysWithoutData => write!(f, "its volume is gone: it stays as it is, {WITHOUT_DATA}"),
             Self::StaysAwayFromNode { node } => {
                 write!(f, "it stays as it is, because its former volume is lost or out of reach on node {node}")
             }
             Self::HasEnded => f.write_str("it had ended, and would run again"),
             Self::StepSkipped { cause } => write!(f, "skipped: {cause:.300}"),
-            Self::Text(text) => f.write_str(text),
+            Self::FormerVolume { fate: text } | Self::Text(text) => f.write_str(text),
         }
     }
 }

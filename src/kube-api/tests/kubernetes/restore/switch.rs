@@ -122,6 +122,8 @@ async fn a_switch_and_its_undo_exchange_the_volume_and_restart_the_pods() {
     let stopped = "Delete Pod db-0: it uses claim c, which gets another volume";
     let replaced = format!("Replace PersistentVolumeClaim c: it gets the volume new: its former volume old {kept}");
     assert_eq!(lines(&done), [stopped, &replaced]);
+    assert_eq!(done.changes[0].former_volume, None);
+    assert_eq!(done.changes[1].former_volume, Some(format!("its former volume old {kept}")));
     assert_eq!(plane.assert_bound("c", "new").await, NEW_UID);
     let metadata = plane.get(&format!("{CLAIMS}/c")).await.expect(200)["metadata"].take();
     assert_eq!(metadata["labels"]["app"], "db");

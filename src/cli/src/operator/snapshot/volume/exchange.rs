@@ -192,12 +192,13 @@ impl<'a> Exchange<'a> {
 
     /// Reports the switch, and waits until the Pods have the new data.
     async fn finish(&self, volumes: &[NewVolume], done: &Restore) -> anyhow::Result<()> {
-        for change in done.changes.iter().filter(|change| change.kind == "PersistentVolumeClaim") {
-            let claim = Claim::new(&change.namespace, &change.name);
-            for note in change.notes.iter().filter(|note| note.contains("former volume")) {
-                output::note(&format!("note: {claim}: {note}"));
+        for change in &done.changes {
+            if let Some(fate) = &change.former_volume {
+                let claim = Claim::new(&change.namespace, &change.name);
+                output::note(&format!("note: {claim}: {fate}"));
             }
         }
+
         for volume in volumes {
             if let Err(error) = volume.finish(self.cluster).await {
                 output::note(&format!("warning: volume '{}': {}", volume.name(), exit::first_line(&error)));

@@ -1,7 +1,7 @@
 //! Writes the report of a restore: an entry for each object with its action, changed fields and notes, and the remarks
 //! on the restore as a whole.
 
-use quilt_api_types::restore::{Action, PlannedChange};
+use quilt_api_types::restore::{Action, PlannedChange, VOLUMES_ARE_EMPTY};
 use quilt_objects::kinds::Kind;
 use quilt_proto::Key;
 use serde_json::Value;
@@ -24,7 +24,7 @@ impl Planner<'_> {
         let findings = std::mem::take(&mut self.findings);
 
         if self.creates_storage_without_data {
-            report.notes.push("The contents of volumes are not restored.".into());
+            report.notes.push(VOLUMES_ARE_EMPTY.into());
         }
 
         if self.created.iter().any(|key| resource_of(key) == ACCOUNTS && !rules::is_default_account(key)) {
@@ -84,6 +84,11 @@ impl Planner<'_> {
             }
         };
 
+        let former_volume = self.notes.iter().find_map(|note| match note {
+            Note::FormerVolume { fate } => Some(fate.clone()),
+            _ => None,
+        });
+
         self.plan.report.changes.push(PlannedChange {
             action,
             api_version: kind.api_version(),
@@ -93,6 +98,7 @@ impl Planner<'_> {
             name: key.parts().name.to_owned(),
             fields,
             notes: self.notes.drain(..).map(Note::into_text).collect(),
+            former_volume,
         });
     }
 

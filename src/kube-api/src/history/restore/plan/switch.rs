@@ -197,8 +197,8 @@ impl Planner<'_> {
             self.allow("update", write)?;
             self.delete_pods_using(write, key)?;
             let changes_volume = rules::volume_of(key, current).as_ref() != Some(&target.key);
-            if changes_volume && let Some(note) = self.keep_former_volume(write, key, current)? {
-                notes.push(Note::Text(note));
+            if changes_volume && let Some(fate) = self.keep_former_volume(write, key, current)? {
+                notes.push(Note::FormerVolume { fate });
             }
 
             let guard = review_deletion(write, &self.plan.draft.view, current, || json!({"gracePeriodSeconds": 0}))?;
