@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quilt_api_types::Verbatim;
 use quilt_api_types::restart::{Roll, Stop};
-use quilt_api_types::status::{self, AT_RISK, FeatureLevels, Inactive, Member, Scanned};
+use quilt_api_types::status::{self, FeatureLevels, Inactive, Member, Scanned};
 use quilt_host::exit::{self, Failure, hinted};
 use quilt_host::output;
 use quilt_host::restart::plan;
@@ -129,9 +129,8 @@ impl Status {
 /// Voters must have stored the Raft log up to the index `committed`, which is taken from the first healthy status. The
 /// index is fixed, because under load voters never have the whole log.
 fn obstacle(status: &status::Status, committed: &mut Option<u64>) -> Option<String> {
-    // The verdict "at risk", which means that PersistentVolumeClaims lack a good backup, counts as healthy. A tenant's
-    // backups must not keep the operator waiting.
-    if !["healthy", AT_RISK].iter().any(|verdict| status.summary.starts_with(verdict)) {
+    // Only the replicas count: a tenant's PersistentVolumeClaim without a good backup must not keep the operator waiting.
+    if !status.are_replicas_healthy() {
         return Some(status.summary.clone());
     }
 

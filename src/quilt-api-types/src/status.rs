@@ -9,6 +9,8 @@ use crate::console::{Origins, Traffic};
 use crate::restart::RestartReport;
 use crate::{Object, Verbatim};
 
+/// The first word of a summary if all is well.
+pub const HEALTHY: &str = "healthy";
 /// Takes the place of `healthy` in a summary if the replicas are well, but a claim lacks a good backup.
 pub const AT_RISK: &str = "at risk";
 
@@ -49,6 +51,15 @@ pub struct Status {
     pub inactive: Option<Inactive>,
     #[serde(flatten)]
     pub other: Object,
+}
+
+impl Status {
+    /// Whether the replicas are well, whatever the backups of claims are like. Every release says so only by the first
+    /// word of the summary, which is therefore part of the API.
+    #[must_use]
+    pub fn are_replicas_healthy(&self) -> bool {
+        self.summary.starts_with(HEALTHY) || self.summary.starts_with(AT_RISK)
+    }
 }
 
 /// A replica. Only the leader knows the progress of the others.

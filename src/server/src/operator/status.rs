@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use quilt_api_types::status::{self, AT_RISK, About, AnsweredBy, ClaimBackups};
+use quilt_api_types::status::{self, AT_RISK, About, AnsweredBy, ClaimBackups, HEALTHY};
 use quilt_host::output::counted;
 use quilt_host::tls::validity;
 use quilt_kube_api::control_plane::{Roster, Standing};
@@ -185,7 +185,7 @@ fn summary(status: &Status, claims: Option<&ClaimBackups>) -> String {
             let verdict = match risk {
                 _ if !is_healthy => "degraded",
                 Some(_) => AT_RISK,
-                None => "healthy",
+                None => HEALTHY,
             };
             format!(
                 "{verdict}: replica {leader} leads {voters} (term {term}), {} tolerated{}{}",
