@@ -242,6 +242,11 @@ pub struct Status {
     /// The code and the reason that an admission webhook or policy has chosen. They override the code and the text of
     /// `reason`.
     pub decided: Option<Box<(u16, String)>>,
+    /// For a refusal or a conflict whose message begins with the object's resource and name: the rest of the message.
+    /// It is not sent.
+    pub why: Option<Box<str>>,
+    /// The name of the admission webhook that could not be called. It is not sent.
+    pub unreachable_webhook: Option<Box<str>>,
 }
 
 impl std::fmt::Display for Status {
@@ -288,6 +293,13 @@ impl Status {
     #[must_use]
     pub fn of_webhook(why: &str) -> Self {
         Self { reason: Some(Reason::WebhookFailed), ..Self::internal(why) }.decided(500, Reason::InternalError.word())
+    }
+
+    /// 500: the call of the admission webhook `name` has failed.
+    #[must_use]
+    pub fn of_webhook_call(name: &str, why: &str) -> Self {
+        let status = Self::of_webhook(&format!("failed calling webhook {name:?}: {why}"));
+        Self { unreachable_webhook: Some(name.into()), ..status }
     }
 
     fn about(reason: Reason, message: String, details: Details) -> Self {
@@ -337,14 +349,7 @@ impl Status {
     #[must_use]
     pub fn deleted(resource: Resource<'_>, kind: &str, name: &str, uid: &str) -> Self {
         let details = Details { kind: kind.to_owned(), uid: uid.to_owned(), ..Details::for_object(resource, name) };
-        Self {
-            reason: None,
-            message: String::new(),
-            details: Some(details),
-            continue_token: None,
-            is_created: false,
-            decided: None,
-        }
+        Self { details: Some(details), ..Self::success() }
     }
 
     #[must_use]
@@ -356,6 +361,8 @@ impl Status {
             continue_token: None,
             is_created: false,
             decided: None,
+            why: None,
+            unreachable_webhook: None,
         }
     }
 
@@ -385,7 +392,10 @@ impl Status {
             (false, true) => format!("{} is forbidden: {why}", resource.qualified()),
             (false, false) => format!("{} \"{name}\" is forbidden: {why}", resource.qualified()),
         };
-        Self::about(Reason::Forbidden, message, Details::for_object(resource, name))
+
+        let names_object = !resource.plural.is_empty() && !name.is_empty();
+        let status = Self::about(Reason::Forbidden, message, Details::for_object(resource, name));
+        Self { why: names_object.then(|| why.into()), ..status }
     }
 
     /// 403: the authorizer has denied a request for a resource.
@@ -460,7 +470,8 @@ impl Status {
     #[must_use]
     pub fn conflict(resource: Resource<'_>, name: &str, why: &str) -> Self {
         let message = format!("Operation cannot be fulfilled on {} \"{name}\": {why}", resource.qualified());
-        Self::about(Reason::Conflict, message, Details::for_object(resource, name))
+        let status = Self::about(Reason::Conflict, message, Details::for_object(resource, name));
+        Self { why: Some(why.into()), ..status }
     }
 
     /// 409: the client's version is outdated.

@@ -138,13 +138,8 @@ impl Subject {
             return Ok(causes);
         }
 
-        // Cut off the kind and the name with which some messages begin, because the issue has them already.
-        let end_of_prefix = match code {
-            "FORBIDDEN" => "\" is forbidden: ",
-            "CONFLICT" => "\": ",
-            _ => "\0",
-        };
-        let message = status.message.split_once(end_of_prefix).map_or(status.message.as_str(), |(_, why)| why);
+        // Leave out the kind and the name with which some messages begin, because the issue has them already.
+        let message = status.why.as_deref().unwrap_or(&status.message);
         Ok(vec![self.issue(code, "", message)])
     }
 }

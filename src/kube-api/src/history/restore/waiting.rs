@@ -27,13 +27,7 @@ pub(super) struct WaitingObjects {
 impl WaitingObjects {
     /// Adds an object if `problem` says that its webhook cannot be called.
     pub(super) fn note(&mut self, key: &Key, problem: &Problem) {
-        let status = problem.status();
-        if status.reason != Some(Reason::WebhookFailed) {
-            return;
-        }
-
-        // The name of the webhook is the first quoted string of the message.
-        if let Some(webhook) = status.message.split('"').nth(1) {
+        if let Some(webhook) = problem.status().unreachable_webhook.as_deref() {
             self.objects.insert(key.clone());
             self.webhooks.insert(webhook.to_owned());
             self.refused += 1;

@@ -204,7 +204,7 @@ impl Policy {
 
         let status = request.forbid(&message).with_cause("", message.as_str(), "");
         match self.phase {
-            Phase::Mutate => Status { message, ..status }.decided(403, reason.word()),
+            Phase::Mutate => Status { message, why: None, ..status }.decided(403, reason.word()),
             Phase::Check => Status { reason: Some(reason), ..status }.decided(reason.code(), reason.word()),
         }
     }

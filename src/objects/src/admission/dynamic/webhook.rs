@@ -267,9 +267,7 @@ impl Webhook {
         match outcome {
             Ok(changed) => Ok(changed),
             Err(Failure::Refusal(status)) => Err(status),
-            Err(Failure::Call(why)) if self.fails_closed => {
-                Err(Status::of_webhook(&format!("failed calling webhook {:?}: {why}", self.name)))
-            }
+            Err(Failure::Call(why)) if self.fails_closed => Err(Status::of_webhook_call(&self.name, &why)),
             Err(Failure::Call(_)) => {
                 remarks.annotations.push((format!("failed-open.{key}"), self.name.clone()));
                 Ok(None)
