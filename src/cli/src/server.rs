@@ -187,22 +187,23 @@ impl Server {
         })
     }
 
-    fn joining(&self, url: String, token_file: PathBuf, address: String) -> anyhow::Result<Joining> {
+    fn joining(&self, url: String, token_file: PathBuf, token_command: &'static str) -> anyhow::Result<Joining> {
+        let address = self.peer_address()?;
         if self.peer_listen.port() == 0 {
             return Err(Failure::Usage("--peer-listen needs a fixed port, not 0, with --join".into()).into());
         }
         let names = machine::names(self.listen, self.advertise, &self.name);
-        Ok(Joining { url, token_file, data_dir: self.data_dir.clone(), address, names })
+        Ok(Joining { url, token_file, data_dir: self.data_dir.clone(), address, names, token_command })
     }
 
     /// Returns the replica that owns the data directory. With `--join`, a new replica joins first. Flags that
-    /// contradict the owner are refused.
-    pub(super) fn owner(&self) -> anyhow::Result<Option<Owner>> {
+    /// contradict the owner are refused. `token_command` tells the user how to get a new token.
+    pub(super) fn owner(&self, token_command: &'static str) -> anyhow::Result<Option<Owner>> {
         let joining = self.join.as_ref().zip(self.token_file.as_ref());
         match (Owner::read(&self.data_dir, joining.is_some())?, joining) {
             (None, None) => Ok(None),
             (None, Some((url, token_file))) => {
-                let joining = self.joining(url.clone(), token_file.clone(), self.peer_address()?)?;
+                let joining = self.joining(url.clone(), token_file.clone(), token_command)?;
                 tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(joining.run())?;
                 Owner::read(&self.data_dir, false)
             }
@@ -230,7 +231,7 @@ impl Server {
     pub(crate) fn run(self, directives: &str, servers: Servers) -> anyhow::Result<()> {
         super::start_service(directives)?;
         let ranges = self.ranges.read()?;
-        let owner = self.owner()?;
+        let owner = self.owner("quiltd token create")?;
 
         let id = ReplicaId(self.id.unwrap_or_else(|| owner.as_ref().map_or(1, |owner| owner.replica.0)));
         let joined = owner.as_ref().and_then(|owner| owner.joined.as_ref());

@@ -130,7 +130,7 @@ impl SetupToken {
             Ok(response) => Err(http::response_error(response).await),
             Err(error) => {
                 let why = exit::first_line(&http::unreachable(url, Some(""), &error));
-                let hint = if why.contains("not valid yet") || why.contains("has expired") {
+                let hint = if http::is_certificate_time_error(&error) {
                     http::CLOCK_HINT.to_owned()
                 } else {
                     format!("check that this host can connect to {}", self.addresses.join(" or "))

@@ -112,19 +112,20 @@ pub fn unreachable(address: &str, ca_pem: Option<&str>, error: &reqwest::Error) 
         return too_slow(address);
     }
 
-    // Find the innermost cause.
-    let mut cause = String::new();
-    let mut next = error.source();
-    while let Some(error) = next {
-        cause = error.to_string();
-        next = error.source();
-    }
-    if cause.is_empty() {
-        cause = error.to_string();
-    }
-
+    let cause = describe_innermost_cause(error);
     let (reason, hint) = reason(&cause, ca_pem.is_some());
     hinted(Failure::Unavailable(format!("cannot reach the replica at '{address}': {reason}")), hint)
+}
+
+/// Whether the server's certificate was refused because of the time: it is not valid yet, or it has expired.
+pub fn is_certificate_time_error(error: &reqwest::Error) -> bool {
+    let cause = describe_innermost_cause(error);
+    NOT_VALID_YET.iter().chain(&EXPIRED).any(|words| cause.contains(words))
+}
+
+fn describe_innermost_cause(error: &reqwest::Error) -> String {
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes.last().map_or_else(|| error.to_string(), ToString::to_string)
 }
 
 /// Converts a response with an error status into an error with the matching exit code and the server's hint.
@@ -171,6 +172,10 @@ pub fn too_slow(address: &str) -> anyhow::Error {
 pub const CLOCK_HINT: &str =
     "the clock of this host or of the replica is wrong: compare them, and run timedatectl set-ntp true";
 
+/// What rustls says about a certificate that is not valid yet, and about one that has expired.
+const NOT_VALID_YET: [&str; 2] = ["NotValidYet", "not valid yet"];
+const EXPIRED: [&str; 2] = ["Expired", "certificate expired"];
+
 /// Returns a reason and a hint for the operator, from the error text of hyper or rustls.
 fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
     const OTHER: &str = "check the URL: it starts with https://, and the default port of the API is 6443";
@@ -197,9 +202,9 @@ fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
             "its certificate is not valid for this address",
             "use an address that is in the certificate: those of `quiltd init`, including --name HOST",
         )
-    } else if has(&["NotValidYet", "not valid yet"]) {
+    } else if has(&NOT_VALID_YET) {
         ("its certificate is not valid yet", CLOCK_HINT)
-    } else if has(&["Expired"]) {
+    } else if has(&EXPIRED) {
         (
             "its certificate has expired",
             "check the clocks of both hosts; the log of the replica says why the certificate was not renewed",
@@ -215,6 +220,9 @@ fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
 
 #[cfg(test)]
 mod tests {
+    use rustls::CertificateError;
+    use rustls_pki_types::UnixTime;
+
     use super::*;
 
     #[test]
@@ -226,5 +234,20 @@ mod tests {
         assert!(reason("invalid peer certificate: BadSignature", true).contains("--ca"));
         assert!(reason("received corrupt message of type InvalidContentType", true).contains("does not serve the API"));
         assert_eq!(reason("no route to host", true), "no route to host");
+    }
+
+    #[test]
+    fn the_time_errors_of_rustls_are_explained() {
+        let time = UnixTime::since_unix_epoch(Duration::from_secs(100));
+        let explain = |error: CertificateError| {
+            let cause = rustls::Error::InvalidCertificate(error).to_string();
+            reason(&cause, true).0.to_owned()
+        };
+
+        let early = CertificateError::NotValidYetContext { time, not_before: time };
+        assert_eq!(explain(early), "its certificate is not valid yet");
+
+        let late = CertificateError::ExpiredContext { time, not_after: time };
+        assert_eq!(explain(late), "its certificate has expired");
     }
 }

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::Context;
-use quilt_values::document::{self, DecodeError, YamlDocument};
+use quilt_values::document::{self, DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_VALUES, YamlDocument};
 use quilt_values::manifest::BYTES_MAX;
 
 use crate::exit::{Failure, hinted};
@@ -66,7 +66,13 @@ pub fn documents(name: &str, text: &str) -> anyhow::Result<Vec<YamlDocument>> {
 fn locate_error(name: &str, error: &DecodeError) -> anyhow::Error {
     match error {
         DecodeError::Yaml { line, column, problem } => anyhow::anyhow!("{name}:{line}:{column}: {problem}"),
-        other => anyhow::anyhow!("{name}: {}", other.to_string().replacen("the body", "the text", 1)),
+        DecodeError::TooLarge { bytes } => {
+            anyhow::anyhow!("{name}: the text has {bytes} bytes, the limit is {MAX_BODY_BYTES}")
+        }
+        DecodeError::TooDeep => anyhow::anyhow!("{name}: the text nests deeper than {MAX_DEPTH} levels"),
+        DecodeError::TooMany => anyhow::anyhow!("{name}: the text holds more than {MAX_VALUES} values"),
+        DecodeError::Encoding(found) => anyhow::anyhow!("{name}: the text must be UTF-8, but it is {found}"),
+        other => anyhow::anyhow!("{name}: {other}"),
     }
 }
 

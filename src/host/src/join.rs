@@ -27,6 +27,8 @@ pub struct Joining {
     pub data_dir: PathBuf,
     pub address: String,
     pub names: Vec<String>,
+    /// The command that creates such a token as the user has given. The hint for a refused token names it.
+    pub token_command: &'static str,
 }
 
 /// How long to retry while the control plane does not respond or has no leader.
@@ -106,7 +108,8 @@ impl Joining {
                 Ok(response) => {
                     if response.status() == StatusCode::UNAUTHORIZED {
                         let error = "the replica token is unknown, used up, expired or revoked";
-                        return Err(Failure::Refused(error.into())).hint("create a new one: quiltd token create");
+                        let hint = format!("create a new one: {}", self.token_command);
+                        return Err(Failure::Refused(error.into())).hint(hint);
                     }
                     let unavailable =
                         matches!(response.status(), StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT);

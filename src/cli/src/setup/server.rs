@@ -209,12 +209,9 @@ fn join(draft: &Draft, token: &SetupToken, url: String) -> anyhow::Result<()> {
     let Command::Server(server) = config::parse(&joining.settings)?.command else { return Ok(()) };
 
     files::write_private(&file, token.secret.as_bytes())?;
-    let joined = server.owner();
+    let joined = server.owner("quiltd setup token server");
     std::fs::remove_file(file)?;
-    // The join's hints name `quiltd token create`, which makes tokens for `quiltd server`. Name the command that makes
-    // setup tokens instead.
-    let reword = |text: &str| text.replace("quiltd token create", "quiltd setup token server");
-    joined.map(drop).map_err(|error| exit::reworded(error, reword))
+    joined.map(drop)
 }
 
 fn audit_directory(settings: &Settings) -> Option<&Path> {
