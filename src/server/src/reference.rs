@@ -7,7 +7,7 @@ use quilt_controllers::route::acts_on;
 use quilt_kube_api::{SUBRESOURCES, serves};
 use quilt_objects::kinds::Kind;
 use quilt_objects::kinds::registry::registry;
-use quilt_objects::rules::unsupported::warnings;
+use quilt_objects::rules::unsupported::find_missing_effect;
 use quilt_scheduler::filter::FILTERS;
 use quilt_scheduler::score::PREFERENCES;
 use quilt_shares::PoolSpec;
@@ -42,8 +42,8 @@ fn remark(kind: &Kind) -> String {
     if !serves(kind) {
         return "not served".to_owned();
     }
-    if let Some(warning) = warnings(kind, &Value::Null).first() {
-        return format!("stored: {}", warning.split_once(": ").map_or("", |(_, effect)| effect));
+    if let Some(effect) = find_missing_effect(kind) {
+        return format!("stored: {effect}");
     }
     let remark = if acts_on(&kind.storage_group, &kind.plural) { "runs" } else { "served" };
     let verbs: Vec<&str> = kind.verbs.iter().map(|verb| verb.name()).collect();

@@ -38,8 +38,8 @@ static POD_FIELDS: LazyLock<Vec<(Vec<String>, String)>> = LazyLock::new(|| {
 /// Returns one warning for the kind, or one for each field that is set and has no effect.
 #[must_use]
 pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
-    if let Some((_, name, effect)) = KINDS.iter().find(|(group, name, _)| *group == kind.group && *name == kind.kind) {
-        return vec![format!("{name} has no effect here yet: {effect}")];
+    if let Some(effect) = find_missing_effect(kind) {
+        return vec![format!("{} has no effect here yet: {effect}", kind.kind)];
     }
 
     let Some(at) = pod_spec::path(kind) else { return Vec::new() };
@@ -47,6 +47,13 @@ pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
 
     let present = POD_FIELDS.iter().filter(|(path, _)| is_set(spec, path));
     present.map(|(path, warning)| format!("{}.{} {warning}", at.join("."), path.join("."))).collect()
+}
+
+/// Returns what users miss, if objects of this kind are only stored.
+#[must_use]
+pub fn find_missing_effect(kind: &Kind) -> Option<&'static str> {
+    let found = KINDS.iter().find(|(group, name, _)| *group == kind.group && *name == kind.kind);
+    found.map(|(_, _, effect)| *effect)
 }
 
 #[cfg(test)]

@@ -143,10 +143,7 @@ fn refuse_undeclared(request: &KubeRequest, document: &Value) -> Result<(), Prob
         return Ok(());
     };
 
-    let path = problems.first().map(FieldWarning::escaped_path).unwrap_or_default();
-    // The message shows a path only up to its first quote.
-    let field = path.split('"').next().unwrap_or_default();
-
+    let field = problems.first().map(FieldWarning::escaped_path).unwrap_or_default();
     let kind = &request.kind;
     let namespace = &request.namespace;
     let name = &request.name;

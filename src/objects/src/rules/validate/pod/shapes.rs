@@ -75,10 +75,8 @@ pub(super) fn show_struct(subject: &Subject<'_>, findings: &mut Findings) {
     let shown = format!("value: {}", go_struct::show(&value, &expand(name)).unwrap_or_default());
     let part = subject.value[if is_profile { "localhostProfile" } else { "type" }].to_string();
     for error in findings.errors.iter_mut().rev().take_while(|error| error.field == field) {
-        if !is_profile || error.body.ends_with("is Localhost") {
-            error.body = error.body.replacen(&format!("value: {plain}"), &shown, 1);
-            error.body = error.body.replacen(&format!("value: {part}:"), &format!("{shown}:"), 1);
-        }
+        error.body = error.body.replacen(&format!("value: {plain}"), &shown, 1);
+        error.body = error.body.replacen(&format!("value: {part}:"), &format!("{shown}:"), 1);
     }
 }
 
