@@ -192,7 +192,7 @@ impl Runtime for CriRuntime {
     }
 
     fn seccomp_default(&self) -> bool {
-        true
+        self.node.settings.has_default_seccomp
     }
 
     fn version(&self) -> String {
