@@ -12,7 +12,6 @@ use quilt_scheduler::filter::FILTERS;
 use quilt_scheduler::score::PREFERENCES;
 use quilt_shares::PoolSpec;
 use quilt_test_support::page;
-use serde_json::Value;
 
 const KINDS: &str = "# Kinds of the Kubernetes API\n\n\
     Written by a test from the tables of the code. Every kind has all verbs unless others are listed.\n\n\

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quilt_host::config::Settings;
-use quilt_host::exit::{self, Failure, Hinted};
+use quilt_host::exit::{Failure, Hinted};
 use quilt_host::identity::first_start::Ranges;
 use quilt_host::identity::owner::Owner;
 use quilt_host::options::describe_lost_address;

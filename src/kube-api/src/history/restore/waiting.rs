@@ -7,7 +7,6 @@ use quilt_objects::admission::dynamic;
 use quilt_proto::{Key, KeyPrefix};
 use quilt_raft::View;
 use quilt_values::field;
-use quilt_values::status::Reason;
 
 use crate::http::problem::Problem;
 use crate::store;
