@@ -2,7 +2,8 @@
 //!
 //! The only crate that uses openraft. Its interface is [`Replica`]: exactly-once writes and linearizable reads on every
 //! replica, watches that neither lose nor repeat a change, and *fenced* writes for the leader, which take effect only
-//! if it still leads. It does not know HTTP, kinds or the meaning of values, and leaves storage to `quilt-storage`.
+//! if that replica still leads. The crate does not know HTTP, kinds or the meaning of values, and leaves storage to
+//! `quilt-storage`.
 //!
 //! # Reading order
 //!
@@ -27,8 +28,9 @@
 //! Begin with `replica/mod.rs`. Then follow a write through `request` and `apply`, and a read or a watch through
 //! `request/read.rs` and `state`. `election` and `leader` come next; the other layers can be read when they are needed.
 //!
-//! The simulation compiles a copy of these sources with `cfg(simulated)`, and plants bugs in it by replacing text. Its
-//! build names any planted bug that no longer fits.
+//! The deterministic simulation compiles a copy of these sources with `cfg(simulated)`. To test its own checks, it
+//! plants bugs in the copy by replacing text. The simulation's build names any planted bug whose text no longer
+//! matches.
 #![forbid(unsafe_code)]
 
 mod apply;

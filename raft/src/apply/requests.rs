@@ -37,7 +37,8 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 
 /// Maximum encoded size of one transaction: the limit of a raft entry, less room for framing.
 pub(crate) const TXN_ENCODED_BYTES_MAX: usize = 15 << 20;
-/// A request whose attempt has ended without an answer is resent, but no sooner than this after it was sent.
+/// A request whose last attempt has ended without an answer is resent, but no sooner than this after that attempt
+/// began.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 /// How often open requests are checked for whether they must be resent.
 const RESEND_CHECK: Duration = Duration::from_millis(50);
@@ -370,7 +371,7 @@ impl Requests {
     }
 
     /// Answers the requests whose entries were applied here, in an apply that started at `began`. Called in log order,
-    /// after their rows became readable.
+    /// after the rows that the entries wrote became readable.
     pub(crate) fn applied<S: Store + ?Sized>(
         &self,
         outcomes: &[RequestOutcome],
@@ -400,8 +401,8 @@ impl Requests {
         self.settle_session(&mut table, machine, &RequestResult::NotApplied);
     }
 
-    /// Answers requests from a snapshot that has replaced the state. Its session table holds the outcomes of entries
-    /// that were never applied here.
+    /// Answers requests from a snapshot that has replaced the state. The snapshot stores the outcomes of each session's
+    /// requests, including those in entries that were never applied here.
     pub(crate) fn installed<S: Store + ?Sized>(&self, mark: Mark, machine: &Machine<S>) {
         let mut table = self.table.lock();
         if let Some(session) = table.session {
@@ -414,8 +415,8 @@ impl Requests {
         }
 
         table.seen = mark;
-        // If the session was closed before the snapshot was taken, the snapshot lacks its outcomes, so they are
-        // unknown.
+        // If the session was closed before the snapshot was taken, the snapshot lacks the session's outcomes, so they
+        // are unknown.
         self.settle_session(&mut table, machine, &RequestResult::Unknown);
     }
 
@@ -471,7 +472,8 @@ impl Requests {
                 // An entry of a later term has been applied, so no entry of the fenced term can follow.
                 answers.push((*sequence, RequestResult::NotLeader));
             } else if open.sent.is_some() && seen.cluster_time_ms >= open.txn.expires_at_ms {
-                // Every later entry is applied at or after the request's expiry, and it was in no earlier one.
+                // Every later entry is applied at or after the request's expiry, and the request was in no earlier
+                // entry.
                 let answer = open.refusal.clone().map_or(RequestResult::NotApplied, RequestResult::OverBudget);
                 answers.push((*sequence, answer));
             } else if now >= open.deadline {

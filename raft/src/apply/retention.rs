@@ -24,7 +24,8 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for taking a snapshot, which flushes the state and checksums new files.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
-/// The total time for which taking a snapshot may pause if the snapshot is not urgent.
+/// A snapshot that is not urgent may pause while it is taken, to leave the disk to other writes. This limits the sum of
+/// its pauses.
 const SNAPSHOT_PAUSES: Duration = Duration::from_secs(20);
 /// With snapshots under way, the log may grow to this many times its usual size.
 const FOR_SNAPSHOTS_MAX: u64 = 8;
@@ -189,8 +190,8 @@ pub(crate) async fn take_snapshot(raft: &Raft, index: u64, timeout: Duration) ->
 mod tests {
     use super::*;
 
-    /// The log is kept after the lowest entry that an outgoing snapshot covers, also when one is interrupted and
-    /// resent, and for a while after sending has ended.
+    /// The log is kept after the lowest entry that an outgoing snapshot covers, also when a transfer is interrupted and
+    /// the snapshot is resent, and for a while after sending has ended.
     #[tokio::test]
     async fn outgoing_snapshots_keep_the_log_after_them() {
         let all = OutgoingSnapshots::default();

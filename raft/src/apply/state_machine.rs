@@ -60,7 +60,7 @@ pub(crate) struct StateMachine {
     home: Arc<dyn SnapshotHome>,
 }
 
-/// The machine and the parts it notifies.
+/// The `Machine` that applies entries, and the parts that are notified afterwards.
 struct Applier {
     machine: Machine<dyn Store>,
     listeners: Listeners,
@@ -280,8 +280,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    /// Postpones a snapshot of an empty state: openraft would take the builder's error for a broken store, and stop. A
-    /// forced snapshot is tried, and fails, because the state that openraft expects is missing.
+    /// Postpones a snapshot of an empty state. Building it would fail, and openraft would take that error for a broken
+    /// store and stop. A forced snapshot is tried, and fails, because the state that openraft expects is missing.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         let empty = self.applier.as_ref().is_some_and(|applier| applier.machine.position().is_none());
         if empty && !force {

@@ -44,7 +44,8 @@ struct SuiteMachine {
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, Option<SnapshotData>>;
 
-/// Transfers a snapshot to another replica's storage as the transport does: first the manifest, then the wanted chunks.
+/// Transfers a snapshot to another replica's storage as the transport does: first the manifest, which lists the
+/// snapshot's files, then the chunks that the receiver asks for.
 pub(crate) fn transfer(source: &dyn SnapshotSource, home: &dyn SnapshotHome) -> io::Result<Box<dyn SnapshotSink>> {
     let mut sink = home.receive(&source.manifest()).map_err(io::Error::other)?;
     for wanted in sink.wanted().map_err(io::Error::other)? {

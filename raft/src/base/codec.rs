@@ -130,7 +130,7 @@ pub(crate) fn decode_payload(term: u64, index: u64, payload: Bytes) -> Result<En
 }
 
 pub(crate) fn to_record(entry: &Entry) -> LogRecord {
-    // A term has one leader at most, so the term alone identifies it and the record's leader stays 0.
+    // A term has one leader at most, so the term alone identifies the leader and the field `leader` stays 0.
     LogRecord { index: entry.log_id.index, term: *entry.log_id.leader_id, leader: 0, payload: encode_payload(entry) }
 }
 

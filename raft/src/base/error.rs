@@ -59,7 +59,7 @@ pub enum ReadError {
     /// replica's resources.
     #[error(transparent)]
     Exceeded(#[from] Exceeded),
-    /// History at that revision has been compacted.
+    /// History at the requested revision has been compacted.
     #[error("history before revision {floor} has been compacted")]
     Compacted {
         /// The oldest revision that can be read.
@@ -144,7 +144,8 @@ pub enum AdminError {
     /// The remaining voters would have no quorum.
     #[error("{0}")]
     Unsafe(UnsafeChange),
-    /// The new leader's disk would have less room than the current one's. The caller can accept that and ask again.
+    /// The replica that is to take over the leadership has less room on its disk than the current leader. The caller
+    /// can accept that and ask again.
     #[error("refused: {alarm}")]
     FullDisk {
         /// Describes the full disk and its consequences.

@@ -57,7 +57,8 @@ pub(crate) fn config(cluster: &str, timing: Timing) -> Result<openraft::Config, 
         enable_tick: false,
         enable_elect: false,
         heartbeat_interval: ANSWERED_WITHIN_MS,
-        // How long a candidate waits for a vote. This includes two syncs to disk: of its own vote and of the voter's.
+        // How long a candidate waits for a vote. This includes two syncs to disk: the candidate and the voter each
+        // store their vote.
         election_timeout_min: millis(LEASE_MAX),
         election_timeout_max: ANSWERED_WITHIN_MS + millis(LEASE_MAX.max(timing.lease())),
         // A replica that cannot win must not disturb a working leader with a higher term.

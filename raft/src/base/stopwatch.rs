@@ -31,7 +31,7 @@ pub enum Stage {
     Admission,
     /// The request waits for another service.
     Webhook,
-    /// The request waits for a leader, or for the answer of one of the leader's services.
+    /// The request waits for a leader, or for the answer to a call that only the leader can serve.
     Forward,
     /// The write has been sent to the leader, and the request waits until a majority has stored it.
     Sync,

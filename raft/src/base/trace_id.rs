@@ -65,7 +65,8 @@ pub(crate) fn log_forwarded_writes(ids: &[String], from: u64) {
     }
 }
 
-/// Runs the `work` of a service under the id that the replica `from` has sent, if it has sent one.
+/// Runs `work`, which serves a request that the replica `from` has forwarded to the leader, under that request's id if
+/// it has one.
 pub(crate) async fn trace_service<F: Future>(id: Option<&str>, from: u64, service: &str, work: F) -> F::Output {
     let Some(id) = id.map(TraceId::new) else { return work.await };
 

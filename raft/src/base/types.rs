@@ -42,8 +42,8 @@ pub(crate) fn committed_leader(term: u64) -> CommittedLeaderId {
     leader_id_std::LeaderId::new(term, 0).to_committed()
 }
 
-/// An encoded [`quilt_proto::Entry`] after its tag byte. The leader encodes it once; the same shared bytes go to the
-/// log, to every follower and back to apply.
+/// A tag byte followed by an encoded [`quilt_proto::Entry`]. The leader encodes the entry once; the same shared bytes
+/// go to the log, to every follower and to the state machine.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct EntryBytes(pub(crate) Bytes);
 
@@ -59,8 +59,8 @@ impl fmt::Display for EntryBytes {
     }
 }
 
-// openraft requires serde on its data types. Quilt stores and sends them as protobuf, so these two are never on a hot
-// path.
+// openraft requires serde on its data types. Quilt stores and sends entries as protobuf, so these two impls are never
+// on a hot path.
 impl Serialize for EntryBytes {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
@@ -73,7 +73,8 @@ impl<'de> Deserialize<'de> for EntryBytes {
     }
 }
 
-/// Result of applying an entry, for the leader's proposer: one outcome per transaction, in order.
+/// Result of applying an entry, for the task on the leader that proposed the entry: one outcome per transaction, in
+/// order.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Reply {
     #[serde(skip)]

@@ -21,10 +21,11 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 /// Clocks that differ by more than this raise an alarm.
 const APART_MS_MAX: u64 = 10_000;
 /// How precisely the clock of a peer is known. A peer's answer that takes longer than this is ignored, and this host's
-/// clock is not corrected if it is off by less.
+/// clock is not corrected if it is off by less than this.
 const PRECISION_MS: u64 = 2_000;
 
-/// Wall time: this host's clock, unless the clocks of a majority of the replicas are all ahead of it or all behind it.
+/// Wall time: the time of this host's clock, unless the clocks of a majority of the replicas are all ahead of that
+/// clock or all behind it.
 ///
 /// What a peer has reported is carried forward by the monotonic clock. So a jump of this host's clock is corrected at once,
 /// even while no peer answers.
@@ -215,7 +216,7 @@ mod tests {
     fn each_member_counts_once() {
         let time = WallTime::new();
         let later_ms = host::wall_ms() + 86_400_000;
-        // The time of the request is in the future, so that the answer never counts as late.
+        // Pass an `asked_at` in the future, so that the answer never counts as late.
         let report = |peer| time.note_peer(peer, later_ms + 1_000, TypeConfig::now() + Duration::from_secs(600));
 
         report(2);

@@ -23,11 +23,12 @@ use crate::replica::Replica;
 use crate::state::hub::Batch;
 use crate::state::view::Limit;
 
-/// The runners of the built-in cluster on a single replica.
+/// A test of one kind of runner. It runs on a single replica, for the cluster `default`, which always exists.
 pub struct Audit<R: ClusterRunner> {
     pub replica: Replica,
     pub new: Box<dyn Fn(RunnerInbox<R::Message>) -> R + Send + Sync>,
-    /// Returns the revision of an index, and a description of all its content that must not depend on its history.
+    /// Returns the revision of an index, and a description of all its content. The description must not depend on the
+    /// order of changes that led to this content.
     pub describe: fn(&R) -> (Revision, String),
 }
 
@@ -87,7 +88,7 @@ impl<R: ClusterRunner> Audit<R> {
     }
 }
 
-/// A runner that compares its index whenever a leadership begins or ends.
+/// A runner that compares its index with a newly built one whenever a leadership begins or ends.
 struct Audited<R: ClusterRunner>(R, Arc<Audit<R>>, Comparisons);
 
 impl<R: ClusterRunner> Audited<R> {

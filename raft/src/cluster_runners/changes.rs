@@ -1,5 +1,5 @@
-//! [`Changes`]: the watch that feeds one cluster's runner. It also knows whether the cluster is idle, and when the
-//! runner may do work that is not urgent.
+//! [`Changes`]: the watch that feeds one cluster's runner. `Changes` also knows whether the cluster is idle, and when
+//! the runner may do work that is not urgent.
 //!
 //! A *runner* is the controllers or the scheduler of one cluster, and its *index* is its in-memory view of that
 //! cluster's objects. The runner of an idle cluster is dropped to save memory.
@@ -38,8 +38,8 @@ pub struct Changes {
     idle_after: Duration,
     /// `None` once the cluster has not changed for `idle_after`.
     active_until: Option<Instant>,
-    /// Until this time all work counts as urgent and needs no [`Turn`], because it includes the reaction to the change
-    /// that has woken the runner.
+    /// Until this time all work counts as urgent and needs no [`Turn`], because that work includes the reaction to the
+    /// change for which the runner was loaded.
     urgent_until: Instant,
     turns: Arc<Pool>,
     holder: Holder,
@@ -186,8 +186,8 @@ impl Changes {
         self.active_until.is_some()
     }
 
-    /// Ends the time in which all work counts as urgent. Called for a runner that was woken on a follower: the leader
-    /// of that time has already reacted to the change that woke it.
+    /// Ends the time in which all work counts as urgent. Called for a runner that a change caused to be loaded while
+    /// this replica was a follower: the replica that led then has already reacted to that change.
     pub(super) fn end_urgency(&mut self) {
         self.urgent_until = TypeConfig::now();
     }

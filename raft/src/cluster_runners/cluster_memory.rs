@@ -4,7 +4,8 @@
 //! The memory that the process really uses decides *when* to act, and an estimate of each cache only decides *on which*
 //! cluster. First the largest cluster becomes *crowded*: its controllers create nothing more, but still delete. If
 //! memory grows further, that cluster is *set aside*: its runners are dropped, and started again after a pause to see
-//! whether it fits. A follower sets the cluster aside in the first step already, because its caches serve no client.
+//! whether the cluster fits. A follower sets the cluster aside in the first step already, because a follower's caches
+//! serve no client.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +38,8 @@ const ALWAYS_PERCENT: u64 = 93;
 const CACHES_PERCENT_MIN: u64 = 12;
 /// Memory is measured whenever the estimate of a cache has changed by this much.
 const CHECK_BYTES: u64 = 256 << 10;
-/// A cluster stays aside for this many times as long as it took to find that it does not fit, within bounds.
+/// A cluster stays set aside for this many times as long as its last attempt to load took, but between `PAUSE_MIN` and
+/// `PAUSE_MAX`.
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MIN: Duration = Duration::from_secs(20);
 const PAUSE_MAX: Duration = Duration::from_secs(600);
@@ -50,7 +52,7 @@ pub struct ClusterMemory {
     /// The sum of all estimates, including the changes that are too small to be reported to `caches`.
     estimated_bytes: AtomicU64,
     set_aside: watch::Sender<()>,
-    /// The runners that exist, by their name.
+    /// The number of runners that exist, by their kind (controllers or scheduler).
     pub(crate) runners: Family<[(&'static str, &'static str); 1], Gauge>,
 }
 
@@ -96,8 +98,8 @@ impl ClusterMemory {
         let Some(used) = (self.used_bytes)() else { return };
         let mut caches = self.caches.lock();
 
-        // The runners of a cluster that was just set aside may still be adding to their caches. Until they have
-        // stopped, do not count growth, so that no other cluster is blamed for it.
+        // The runners of a cluster that was just set aside may still be adding to their caches. Until these runners
+        // have stopped, do not count growth, so that no other cluster is blamed for that growth.
         let is_stopping = caches.aside.iter().any(|(cluster, at)| now < *at && caches.sizes.contains_key(cluster));
         caches.least_bytes = if is_stopping { used } else { caches.least_bytes.min(used) };
 
@@ -392,7 +394,8 @@ mod tests {
         assert!(!memory.is_aside("other", found));
     }
 
-    /// A follower drops the caches that a leader would keep, raises no alarm for that, and loads them when it is elected.
+    /// A follower drops the caches that a leader would keep, raises no alarm for that, and loads the caches again when
+    /// it is elected.
     #[tokio::test]
     async fn a_follower_gives_way_earlier() {
         let (memory, used) = memory();

@@ -12,8 +12,9 @@ use crate::cluster_runners::cluster_memory::CacheSize;
 pub struct RunnerInbox<M> {
     /// The tenant of the cluster.
     pub holder: Holder,
-    /// The stored object that describes the cluster; empty while the built-in cluster has none. It also counts as
-    /// changed when the feature level (the version of behaviour that all replicas support) has risen.
+    /// The stored object that describes the cluster. It is empty for the built-in cluster `default` as long as no such
+    /// object is stored. The channel also signals a change when the feature level (the version of behaviour that all
+    /// replicas support) has risen.
     pub record: watch::Receiver<Bytes>,
     pub messages: mpsc::Receiver<M>,
     pub run_requests: RunRequests,
@@ -30,8 +31,8 @@ impl<M> RunnerInbox<M> {
 }
 
 /// Requests to do all work now. Each is answered when the runner has nothing left to do and its view of the cluster has
-/// reached a revision called the *barrier*. The view is fed by a watch and lags. Without the barrier, it could lack
-/// changes that the requester has already seen, or the runner's own last write, which may still bring work.
+/// reached a revision called the *barrier*. The view is fed by a watch and lags. Without the barrier, the view could
+/// lack changes that the requester has already seen, or the runner's own last write, which may still bring work.
 pub struct RunRequests {
     incoming: mpsc::Receiver<oneshot::Sender<()>>,
     open: Vec<oneshot::Sender<()>>,

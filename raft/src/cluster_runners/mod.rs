@@ -58,10 +58,11 @@ const RUN_REQUESTS_MAX: usize = 16;
 /// A runner is kept in memory for this long after the last change of its cluster.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// For this long a new leader works only for clusters that change, so that the work that has waited for a leader gets
-/// all of its CPU time.
+/// all CPU time. Afterwards the leader checks every cluster for unfinished work.
 const CHECK_AFTER: Duration = Duration::from_millis(500);
 
-/// The index of one cluster, and the work of the leader on it. It is dropped while the cluster is idle.
+/// The index of one cluster, and the work that the leader does based on that index. A runner is dropped while its
+/// cluster is idle.
 pub trait ClusterRunner: Send + 'static {
     /// The type of the messages that the runner can be sent.
     type Message: Send + 'static;
@@ -78,8 +79,8 @@ pub trait ClusterRunner: Send + 'static {
     /// Adds a listed record to the index.
     fn add_record(&mut self, key: &Key, record: &Record);
 
-    /// Applies changes to the index without acting on them. The batch is empty after the list, and when no change has come
-    /// for a while.
+    /// Applies changes to the index without acting on them. An empty batch follows the last call of `add_record`, and
+    /// is also passed when no change has come for a while.
     fn follow(&mut self, batch: &Batch);
 
     /// Whether the index has objects that need the leader's attention as time passes. Such a cluster is never idle.
@@ -193,8 +194,8 @@ impl Directory {
     }
 }
 
-/// Reads the tenant from the record of a cluster. The built-in cluster may have no record; the id of its tenant is the
-/// id of the cluster.
+/// Reads the tenant from the record of a cluster. The built-in cluster (`default`) may have no record; the id of its
+/// tenant is the id of the cluster.
 fn read_holder(cluster: &str, record: &[u8]) -> Holder {
     let tenant = decode::<DirectoryFields>(record).unwrap_or_default().tenant_id;
     Holder::tenant(if tenant.is_empty() { cluster } else { &tenant })
@@ -284,9 +285,9 @@ impl<M: Send + 'static> ClusterRunners<M> {
         NotRunning { runner: self.name, cluster: cluster.to_owned() }
     }
 
-    /// Keeps a task for each cluster that is served, until the future is dropped. The built-in cluster needs no record.
-    /// `new` makes a runner; `stopped` is called after a task was stopped because its cluster was deleted, paused or set
-    /// aside.
+    /// Keeps a task for each cluster that is served, until the future is dropped. The built-in cluster (`default`) is
+    /// served even if no stored record describes it. `new` makes a runner; `stopped` is called after a task was stopped
+    /// because its cluster was deleted, paused or set aside.
     pub async fn keep_running<R: ClusterRunner<Message = M>>(
         &self,
         replica: &Replica,

@@ -1,7 +1,7 @@
 //! [`Task`]: the life of one cluster's runner (its controllers or its scheduler) on one replica. The task loads the
 //! runner's *index*, an in-memory view of the cluster's objects. On a follower it only keeps the index current; on the
-//! leader the runner also acts on it. The task drops the index when the cluster is idle, and waits for a reason to load
-//! it again.
+//! leader the runner also acts on the index. The task drops the index when the cluster is idle, and waits for a reason
+//! to load it again.
 //!
 //! One such reason is a *check*: after a start or an election, each cluster is loaded once to see whether work is left.
 
@@ -26,7 +26,7 @@ use crate::replica::Replica;
 use crate::state::hub::EventStream;
 use crate::state::view::Consistency;
 
-/// A follower collects changes for this long before it updates an index, so that not every write wakes its runners.
+/// A follower collects changes for this long before it updates an index, so that not every write wakes the runners.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
 /// The check of one cluster holds up the check of the next for at most this long.
 const CHECK_TURN: Duration = Duration::from_millis(20);
@@ -72,7 +72,8 @@ pub(super) enum Cause {
 /// Why and from where a sleeping task loads the index again.
 pub(super) struct Wake {
     pub(super) cause: Cause,
-    /// The index is listed at this revision, so that the runner gets the changes that have woken it. `None` for the newest.
+    /// The index is loaded as of this revision, so that the runner then receives the changes that have woken the task.
+    /// `None` for the newest revision.
     pub(super) from: Option<Revision>,
     claim: Option<Claim>,
 }
@@ -215,8 +216,9 @@ impl<R: ClusterRunner> Task<R> {
                 }
                 let checked = async {
                     check_due.changed().await?;
-                    // Wait for a permit first: thousands of runners would fill the thread's queue if they all began at
-                    // once.
+                    // Wait for a permit first. The runners of all clusters get this signal at the same moment. If
+                    // thousands of them became runnable at once, every other tokio task on their thread would have to
+                    // wait behind them.
                     let _turn = turn.await;
                     host::yield_now().await;
                     Ok(())
@@ -251,7 +253,8 @@ impl Followed {
     }
 }
 
-/// Releases the claim, which is this cluster's permit to run its check, when `work` completes, or after [`CHECK_TURN`].
+/// Runs `work`. Releases `claim`, this cluster's permit to run its check, when `work` completes or after
+/// [`CHECK_TURN`].
 async fn hold_for_a_turn<T: Send>(claim: Option<Claim>, work: impl Future<Output = T> + Send) -> T {
     // A separate task holds and releases the claim, because a single poll of `work` can take minutes, during which this
     // task could not notice the timeout.

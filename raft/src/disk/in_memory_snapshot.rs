@@ -89,7 +89,7 @@ impl InMemorySnapshot {
     /// one step.
     ///
     /// # Errors
-    /// The manifest is not one of this kind of snapshot.
+    /// `manifest` does not describe an `InMemorySnapshot`.
     pub fn receive(
         manifest: &[u8],
         install: impl FnOnce(Self, Rows) + Send + Sync + 'static,

@@ -30,7 +30,8 @@ const PROBE_BYTES_MAX: u64 = 16 << 10;
 pub(crate) struct LogStore {
     engine: Arc<dyn LogEngine>,
     disk: Arc<Disk>,
-    /// Whether an append has failed. Until openraft has learned of that, the log may be shorter than it believes.
+    /// Whether an append has failed. Until openraft has learned of the failure, the log may be shorter than openraft
+    /// believes.
     refused: Arc<AtomicBool>,
     /// Where the last read for replication ended. Each follower has a reader of its own.
     read_until: Option<u64>,
@@ -44,7 +45,7 @@ fn to_log_id(position: LogPosition) -> LogId {
     log_id(position.term, position.index)
 }
 
-/// Returns the completion for a write that is not awaited, which only logs a failure. After a failure the engine
+/// Returns a completion callback that only logs a failure, for a write that is not awaited. After a failure the engine
 /// accepts no further write, so the next awaited call returns the error.
 fn log_failure(what: &'static str) -> quilt_storage::Completion {
     Box::new(move |result| {

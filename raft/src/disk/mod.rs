@@ -82,7 +82,8 @@ impl Disk {
         self.is_slow.load(Ordering::Relaxed)
     }
 
-    /// Records that a vote is handed to the log. Until it is durable, nothing may rely on it or on the previous vote.
+    /// Records that a new vote is handed to the log. Until the new vote is durable, nothing may rely on it or on the
+    /// previous vote.
     pub(crate) fn begin_vote(&self) {
         *self.vote.lock() = None;
         self.seen.lock().voting_since = Some(TypeConfig::now());

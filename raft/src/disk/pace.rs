@@ -1,11 +1,12 @@
 //! [`Pace`]: measures how long log syncs take, including the one under way. [`crate::health::disk_policy`] decides what counts as
 //! slow.
 //!
-//! The log writer does one thing at a time. So the time during which any write waits, divided by the number of syncs,
-//! is the duration of one sync: queueing for an earlier sync counts once, and so does a group of a thousand entries.
+//! One thread, the *log writer*, writes and syncs the log, and does one thing at a time. So the time during which any
+//! write waits, divided by the number of syncs, is the duration of one sync: queueing for an earlier sync counts once,
+//! and so does a group of a thousand entries.
 //!
 //! On a busy host the log writer also waits for a CPU, before a sync and after it. That is not the disk's fault, so
-//! it is subtracted.
+//! this waiting time is subtracted.
 
 use std::time::Duration;
 
@@ -44,7 +45,7 @@ struct PaceState {
 /// What was measured between two samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Slot {
-    /// Duration of one sync, or how long the one under way has taken so far; `None` without any.
+    /// Duration of one sync, or how long the sync under way has taken so far; `None` if there was no sync.
     pub(crate) sync: Option<Duration>,
     /// How long a write has been waiting with nothing becoming durable.
     pub(crate) stuck: Duration,
@@ -109,8 +110,8 @@ impl Pace {
         let sync = if busy.is_zero() {
             stuck
         } else {
-            // Divide by at least one: the log may have counted a sync in the previous sample, a moment before its
-            // writes were reported durable.
+            // Divide by at least one: the log may have counted a sync in the previous sample, a moment before the
+            // writes of that sync were reported durable.
             (busy / u32::try_from(syncs.max(1)).unwrap_or(u32::MAX)).max(stuck)
         };
 

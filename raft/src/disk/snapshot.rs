@@ -1,6 +1,6 @@
 //! The traits through which this crate uses snapshots: a [`SnapshotHome`] builds and keeps them, the sender reads a
-//! [`SnapshotSource`] in chunks, and the receiver writes the chunks to a [`SnapshotSink`]. They are implemented here
-//! for RocksDB and for a state in memory. The storage defines a snapshot's content.
+//! [`SnapshotSource`] in chunks, and the receiver writes the chunks to a [`SnapshotSink`]. The traits are implemented
+//! here for RocksDB and for a state in memory. Each implementation defines what its snapshots contain.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub trait SnapshotSource: Send + Sync + 'static {
     /// The last log entry that the snapshot covers.
     fn position(&self) -> Position;
 
-    /// The encoded membership at that entry.
+    /// The encoded membership at the last log entry that the snapshot covers.
     fn membership(&self) -> Bytes;
 
     /// Total size, for progress.
@@ -80,7 +80,7 @@ pub trait SnapshotSink: Send + Sync + 'static {
     /// The last log entry that the snapshot covers.
     fn position(&self) -> Position;
 
-    /// The encoded membership at that entry.
+    /// The encoded membership at the last log entry that the snapshot covers.
     fn membership(&self) -> Bytes;
 
     /// Adds a chunk.
@@ -118,7 +118,7 @@ pub trait SnapshotHome: Send + Sync + 'static {
     /// Discards the newest snapshot because it is damaged, if it is still the one at `position`, and takes another.
     ///
     /// # Errors
-    /// The state is damaged in the same place, or the store failed.
+    /// The state uses the same damaged file as the snapshot, or the store failed.
     fn replace_damaged(&self, _position: Position, _what: &str) -> Result<(), SnapshotFailed> {
         self.build().map(drop)
     }
@@ -133,7 +133,7 @@ pub trait SnapshotHome: Send + Sync + 'static {
         tracing::error!(what, "the state is damaged");
     }
 
-    /// Marks the state as damaged since an unknown time, which also discards the snapshots taken from it.
+    /// Marks the state as damaged since an unknown time, which also discards the snapshots taken from that state.
     fn mark_all_damaged(&self, what: &str) {
         self.mark_state_damaged(what);
     }
@@ -159,7 +159,7 @@ pub trait SnapshotHome: Send + Sync + 'static {
         None
     }
 
-    /// Free and total bytes of the disk; `None` when nothing is stored on one.
+    /// Free and total bytes of the disk; `None` if the replica stores nothing on a disk.
     fn space(&self) -> Option<(u64, u64)> {
         None
     }
@@ -169,8 +169,8 @@ pub trait SnapshotHome: Send + Sync + 'static {
         None
     }
 
-    /// Records the feature level (the version of commands and formats) that the state is about to reach. It is stored
-    /// outside the state, so that an older release finds it before it reads the state.
+    /// Records the feature level (the version of commands and formats) that the state is about to reach. The level is
+    /// stored outside the state, so that an older release finds the level before it reads the state.
     ///
     /// # Errors
     /// The level cannot be written.
@@ -178,8 +178,8 @@ pub trait SnapshotHome: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Stores the members outside the state, so that they survive its loss. A failure is not returned, because the
-    /// members are needed only after such a loss.
+    /// Stores the members outside the state, so that they survive a loss of the state. A failure is not returned,
+    /// because the members are needed only after such a loss.
     fn save_members(&self, _members: &[u8]) {}
 
     /// The newest complete snapshot.

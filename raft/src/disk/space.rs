@@ -1,11 +1,11 @@
-//! [`Space`]: tracks the free space on the voters' disks, and refuses writes before one is full.
+//! [`Space`]: tracks the free space on the voters' disks, and refuses writes before any of these disks is full.
 //!
 //! When any voter has less free space than a *reserve*, the leader accepts no new objects, and below three quarters of
-//! the reserve it accepts only deletions. The rest is enough to flush, to compact and to recover. Both limits lift by
-//! themselves when there is room again.
+//! the reserve it accepts only deletions. These three quarters are enough to flush, to compact and to recover. Both
+//! limits lift by themselves when there is room again.
 //!
 //! Disks are measured once a second, which is too seldom for fast writes. So the leader also counts the bytes that it
-//! has accepted since, and never accepts more than the fullest disk had to spare.
+//! has accepted since the measurements, and never accepts more than the fullest disk had to spare.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::disk::snapshot::SnapshotHome;
 pub const DISK_RESERVE: &str = "DISK_RESERVE";
 
 /// Default size of the reserve. Three quarters of it are enough for RocksDB to flush all memtables, and to compact one
-/// table with the ten in the level below it. On a small disk these three quarters are half of the disk, since a
+/// table with the ten tables in the next level. On a small disk these three quarters are half of the disk, since a
 /// compaction may rewrite all data.
 pub const DISK_RESERVE_BYTES: u64 = 1 << 30;
 
@@ -29,7 +29,8 @@ pub const DISK_RESERVE_BYTES: u64 = 1 << 30;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// After this many intervals, a write shows in the leader's measurements of all disks.
 const INTERVALS_UNSEEN: usize = 4;
-/// The copies of a write on the disk before the log is purged: in the write-ahead log, in the log and in the state.
+/// The copies of a write on the disk before the Raft log is purged: in RocksDB's write-ahead log, in the stored Raft
+/// log and in the state.
 const COPIES: u64 = 3;
 /// A write of more bytes than this is refused earlier than a small one: it must leave [`FOR_SMALL_BYTES`] free for
 /// small writes, such as the reports of nodes.
@@ -307,7 +308,7 @@ mod tests {
         assert_eq!([0, 9].map(Room::from_code), [None, None]);
     }
 
-    /// A limit lifts only at more free space than that at which it took effect.
+    /// A limit on writes lifts only when more space is free than when the limit took effect.
     #[test]
     fn limits_do_not_flap() {
         use Room::{Enough, Low, Out};

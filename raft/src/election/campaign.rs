@@ -1,4 +1,4 @@
-//! [`Elections`]: starts an election when the leader's lease has expired and no other replica has started one.
+//! [`Elections`]: starts an election when the leader's lease has expired and no other replica has started an election.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! [`Delays`]: measures how late timers fire and heartbeats arrive on this host, and derives the lease and the election
-//! timeout from that. The *lease* is how long a leader may be silent before this replica votes for another. On a calm
-//! host, which has no such delays, both have their configured values.
+//! timeout from these delays. The *lease* is how long a leader may be silent before this replica votes for another. On
+//! a calm host, which has no such delays, the lease and the election timeout have their configured values.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::base::settings::{LEASE_MAX, Timing};
 
 /// How long a delay counts.
 const REMEMBERED: Duration = Duration::from_secs(120);
-/// Delays within this time have one cause and count once.
+/// Delays that occur within this time of each other are assumed to have the same cause, and count as one.
 const ONE_CAUSE: Duration = Duration::from_secs(1);
 /// A longer pause means that the process was suspended, not that it waited for a CPU.
 const SUSPENDED: Duration = Duration::from_millis(1_500);
@@ -104,8 +104,8 @@ impl Delays {
     }
 
     /// How long a leader may be silent at this time: several times the usual delay. On a busy host the lease backs off
-    /// exponentially, doubling for each recent short-lived leadership. On a calm host it does not, because delays
-    /// cannot have ended those leaderships: the leaders were really silent.
+    /// exponentially, doubling for each recent short-lived leadership. On a calm host the lease does not back off,
+    /// because delays cannot have ended those leaderships: the leaders were really silent.
     pub(crate) fn lease(&self, now: Instant) -> Duration {
         let mut seen = self.seen.lock();
         seen.forget_old(now);
@@ -117,8 +117,8 @@ impl Delays {
         lease.min(LEASE_MAX.max(shortest))
     }
 
-    /// Lengthens a lease for a distant leader. That leader sends one heartbeat per round trip, and counts the lease from when
-    /// it sent the last one that was answered.
+    /// Lengthens a lease for a distant leader. Such a leader sends one heartbeat per round trip, and counts the lease
+    /// from when it sent the last heartbeat that was answered.
     pub(crate) fn cover_round_trip(lease: Duration, round_trip: Duration) -> Duration {
         lease.max((round_trip * COVERS).min(LEASE_MAX))
     }
@@ -179,7 +179,7 @@ mod tests {
         }
     }
 
-    /// The lease covers usual delays, up to a limit, and is short again two minutes after the last one.
+    /// The lease covers usual delays, up to a limit, and is short again two minutes after the last delay.
     #[test]
     fn a_lease_follows_the_delays() {
         let (delays, began) = delays();

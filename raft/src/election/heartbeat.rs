@@ -85,7 +85,7 @@ impl Heartbeats {
         let mut role = self.role.clone();
         let mut leads = None;
         let mut due = TypeConfig::now();
-        // How late the timer was. Recorded delays lengthen the lease, so this one is recorded only once a quorum is
+        // How late the timer was. Recorded delays lengthen the lease, so this delay is recorded only once a quorum is
         // seen to follow still. If another replica leads by then, this process may have been suspended, and no lease
         // should cover a suspension.
         let mut late = Duration::ZERO;
@@ -125,7 +125,7 @@ impl Heartbeats {
     }
 
     /// Decides what to do next, and updates the lease. `leads` holds the vote by which this replica leads, and since
-    /// when.
+    /// when it has led.
     fn next(&self, leads: &mut Option<(Vote, Instant)>) -> Next {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -165,10 +165,10 @@ impl Heartbeats {
     }
 }
 
-/// Whether a leader sends heartbeats, given that a quorum has promised to follow until `until`. After that it falls
-/// silent: if its heartbeats arrive but the answers are lost, they would keep the followers from electing another
-/// leader. It then alternates between silence and sending, each for `silence`, because a quorum may be back and have
-/// elected no leader.
+/// Whether a leader sends heartbeats, given that a quorum has promised to follow until `until`. After that time the
+/// leader falls silent: if its heartbeats arrive but the answers are lost, the heartbeats would keep the followers from
+/// electing another leader. The leader then alternates between silence and sending, each for `silence`, because a
+/// quorum may be back and have elected no leader.
 fn sends_heartbeats(now: Instant, until: Instant, silence: Duration) -> bool {
     let over = now.saturating_duration_since(until);
     over.is_zero() || (over.as_micros() / silence.as_micros().max(1)) % 2 == 1
@@ -196,7 +196,7 @@ mod tests {
     }
 
     /// A leader counts on what a quorum has promised, not on its own lease or on the longest promise. In a joint
-    /// configuration the weaker quorum counts. Promises from another term do not count.
+    /// configuration the quorum whose promises end first counts. Promises from another term do not count.
     #[test]
     fn a_quorum_of_promises_counts() {
         let sent = TypeConfig::now();

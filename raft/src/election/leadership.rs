@@ -1,9 +1,9 @@
 //! [`Leadership`]: publishes whether this replica leads, in a form that the layers above can rely on.
 //!
 //! A leadership is published only after the first entry of its term has been applied here, so the new leader's work
-//! starts from a state that holds everything earlier leaders committed. It is withdrawn on a higher vote, when no
-//! quorum has acknowledged this leader within its lease, or when it asks another replica to take over, whichever comes
-//! first.
+//! starts from a state that holds everything earlier leaders committed. The leadership is withdrawn on a higher vote,
+//! when no quorum has acknowledged this leader within its lease, or when this leader asks another replica to take over,
+//! whichever comes first.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,7 +43,7 @@ impl Leadership {
 
 /// Derives the leadership from metrics, and the time left until its lease expires unless a quorum answers again.
 /// `promised` is the remaining time for which a quorum has promised to follow. A leadership up to `transferred_term`
-/// has been transferred, so its lease does not count: the next leader need not wait for it.
+/// has been transferred, so its lease does not count: the next leader need not wait for that lease to expire.
 fn evaluate(
     metrics: &Metrics,
     applied_term: u64,
@@ -80,7 +80,8 @@ enum WakeOn {
     Role,
     /// A change of the role, or the end of the lease.
     LeaseEnd(Duration),
-    /// Any change: this replica was elected, and only its first entry or a quorum's answer is missing.
+    /// Any change: this replica was elected, and only waits until the first entry of its term is applied or a quorum
+    /// answers.
     Any,
 }
 

@@ -36,8 +36,8 @@ struct LeaseState {
     received: Instant,
     /// The end of the lease. Until then this replica votes for no other replica.
     until: Instant,
-    /// Whether the leader's process has ended or it has transferred leadership. The leadership then does not count as
-    /// short-lived, because delayed messages did not end it.
+    /// Whether the leader's process has ended or the leader has transferred leadership. The leadership then does not
+    /// count as short-lived, because it was not ended by delayed messages.
     is_over: bool,
     /// The time of the last event that postpones an election: this replica gave a vote, began an election, or started.
     postponed: Instant,
@@ -219,15 +219,15 @@ impl Lease {
         self.state.lock().abstains
     }
 
-    /// When this replica starts an election if it receives nothing until then; `None` while it may not.
+    /// When this replica starts an election if it receives nothing until then; `None` while it may not start elections.
     pub(super) fn campaign_at(&self, timeout: Duration) -> Option<Instant> {
         let state = self.state.lock();
         if !state.may_campaign || state.abstains {
             return None;
         }
 
-        // If another replica has a more complete log, wait longer so that it goes first: it starts its election within
-        // one lease and one timeout.
+        // If another replica has a more complete log, wait longer so that the other replica goes first. That replica
+        // starts its election within one lease and one timeout.
         let others_first = if state.lacks_entries { self.delays.shortest_lease() * 2 } else { Duration::ZERO };
         Some(state.until.max(state.postponed) + timeout + others_first)
     }

@@ -5,12 +5,13 @@
 //! leader would be replaced again and again. So every follower measures how late heartbeats arrive and its timers fire
 //! ([`Delays`]), and adapts its lease to that ([`Lease`]).
 //!
-//! **Why leases of different lengths are safe.** No data depends on them: votes and logs decide what is committed, and
-//! a linearizable read asks a quorum. A lease is a follower's promise not to vote for another replica for that time.
-//! The follower sends its length with every answer to a heartbeat, so a leader counts only on what a quorum has
-//! promised, whatever its own delays are. A follower with a longer lease only votes later. A follower that finds the
-//! leader's process ended is free of its promise. Should it be wrong, the old leader's own writes are still refused,
-//! because each is *fenced*: it names its leadership.
+//! **Why leases of different lengths are safe.** No data depends on leases: votes and logs decide what is committed,
+//! and a linearizable read asks a quorum. A lease is a follower's promise not to vote for another replica for that
+//! time. The follower sends the length of its lease with every answer to a heartbeat, so a leader counts only on what a
+//! quorum has promised, whatever the leader's own delays are. A follower with a longer lease only votes later. A
+//! follower that finds the leader's process ended is free of its promise. Should the follower be wrong, the old
+//! leader's own writes are still refused, because each is *fenced*: the write names the leadership under which it may
+//! be appended.
 //!
 //! - [`delays`], [`lease`] and [`campaign`]: the follower's side. [`reset`] elects at once when the leader's process
 //!   has ended, and [`priority`] lets fitter replicas go first.

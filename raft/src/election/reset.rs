@@ -1,10 +1,11 @@
 //! Elects a new leader without waiting for the lease when the leader's process has ended.
 //!
-//! The *control connection* carries votes and heartbeats. Its reset means that the process at the other end may have
-//! ended, not that it is slow. If the connection that the leader had opened is closed too and its host refuses a new
-//! one, the process has ended for certain: the lease ends, and the followers start an election at once. Otherwise they
-//! do so one after the other, in the order of their ids (their *rank*), and only if the leader stays silent for the
-//! shortest lease. Pre-vote makes a mistaken attempt harmless.
+//! The *control connection* to a peer carries votes and heartbeats. A reset of this connection means that the peer's
+//! process may have ended, not that the process is slow. If the connection that the leader had opened is closed too,
+//! and the leader's host refuses a new connection, the process has ended for certain: the lease ends, and the followers
+//! start an election at once. Otherwise the followers start elections one after the other, in the order of their ids
+//! (their *rank*), and only if the leader stays silent for the shortest lease. Pre-vote makes a mistaken attempt
+//! harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +25,13 @@ use crate::transport::Peers;
 const STAGGER: Duration = Duration::from_millis(20);
 /// How much later a replica starts its election when its disk is slow or nearly full.
 const WORSE_DISK_DELAY: Duration = Duration::from_secs(1);
-/// How often a follower looks for proof that the leader's process has ended, and whether it is its turn.
+/// How often a follower looks for proof that the leader's process has ended, and checks whether its turn to start an
+/// election has come.
 const POLL: Duration = Duration::from_millis(1);
 /// Attempts before the ordinary election timeout takes over.
 const ROUNDS_MAX: u32 = 20;
 
-/// Starts an election when the leader's control connection is reset. Returns when the connections are closed.
+/// Starts an election when the leader's control connection is reset. Returns when the channel `resets` is closed.
 pub(crate) async fn campaign_on_reset(
     raft: Raft,
     peers: Arc<Peers>,
@@ -51,7 +53,7 @@ pub(crate) async fn campaign_on_reset(
     }
 }
 
-/// This replica's rank among the remaining voters, if it is one and follows `leader`.
+/// This replica's rank among the voters other than `leader`; `None` unless it is such a voter and follows `leader`.
 fn rank(metrics: &Metrics, leader: u64) -> Option<u32> {
     if metrics.current_leader != Some(leader) || metrics.id == leader {
         return None;

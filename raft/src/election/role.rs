@@ -12,7 +12,7 @@ use crate::base::types::TypeConfig;
 pub(crate) type Role = watch::Receiver<RaftServerMetrics<TypeConfig>>;
 
 /// Starts a task that publishes the [`Role`]. openraft's own channel also changes with every message from the leader,
-/// which would wake all its readers and keep the election timer from firing.
+/// which would wake all readers of the channel and keep the election timer from firing.
 pub(crate) fn watch_role(raft: &Raft) -> Role {
     let without_contact = |metrics: &RaftServerMetrics<TypeConfig>| {
         let mut metrics = metrics.clone();

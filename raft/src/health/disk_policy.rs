@@ -90,7 +90,8 @@ fn others_are_faster(sync: Duration, voters: &[Voter]) -> bool {
     voters.iter().filter_map(|voter| voter.sync).any(|other| other * TIMES_FASTER <= sync)
 }
 
-/// Whether a disk counts as slow. It becomes slow in comparison with others, and recovers by its own measurements.
+/// Whether a disk counts as slow. It becomes slow in comparison with the other voters' disks, and recovers by its own
+/// measurements.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slowness {
     /// A sync that takes longer than this is slow.
@@ -109,7 +110,7 @@ impl Slowness {
 
     pub(super) fn update(&mut self, own: &RecentSyncs, voters: &[Voter]) {
         if self.is_slow {
-            // The disk recovers only below half of the limit, so that one near the limit does not change back and
+            // The disk recovers only below half of the limit, so that a disk near the limit does not change back and
             // forth.
             self.is_slow = own.slowest().is_none_or(|sync| sync >= self.limit / 2);
         } else {
@@ -183,8 +184,8 @@ mod tests {
         assert_eq!(successor(&[50; 5], &[]), None, "the only voter");
     }
 
-    /// A voter that does not answer, lags, has a slow disk or has not reported is skipped. Of the others, the one with
-    /// the most complete log is chosen.
+    /// A voter that does not answer, lags, has a slow disk or has not reported is skipped. Of the remaining voters, the
+    /// one with the most complete log is chosen.
     #[test]
     fn the_successor_is_healthy_and_has_the_most_complete_log() {
         let slow = [2_000; 5];
@@ -217,8 +218,8 @@ mod tests {
         assert_eq!(own.median(), None);
     }
 
-    /// A slow disk counts as slow until it has been fast for a while, whatever the others do. A single fast moment is
-    /// not enough.
+    /// A slow disk counts as slow until it has been fast for a while, however fast the other voters' disks are. A
+    /// single fast moment is not enough.
     #[test]
     fn a_slow_disk_recovers_by_its_own_measurements() {
         let voters = [voter(2, 1)];

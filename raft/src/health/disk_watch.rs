@@ -134,7 +134,7 @@ impl DiskWatch {
             tracing::warn!(to, sync_ms, "the disk is slow: handing leadership over");
             self.disk.begin_handover();
         });
-        // If that replica does not take over, an election follows, because this replica sends no more heartbeats.
+        // If replica `to` does not take over, an election follows, because this replica sends no more heartbeats.
         handing_over.await;
     }
 
@@ -146,8 +146,8 @@ impl DiskWatch {
 
         let now = TypeConfig::now();
         // Only heartbeats show that there is a leader: the last known leader may have restarted and no longer lead,
-        // although it answers. Without a leader this replica must not wait for ever, because it may have the most
-        // complete log, so that no other can be elected.
+        // although it answers. Without a leader this replica must not wait for ever, because its own log may be the
+        // most complete, so that no other replica can be elected.
         let leads = self.raft.server_metrics().borrow_watched().state == openraft::ServerState::Leader;
         let timeout = self.election * RELUCTANCE;
         if leads || self.disk.followed_within(timeout) {

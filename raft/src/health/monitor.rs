@@ -25,7 +25,7 @@ const SLOW_STEPS: u32 = 2;
 const SILENT_CHECKS: u32 = 3;
 
 /// The read indexes that the leader has confirmed and this replica has not applied yet, oldest first. Each comes with
-/// the time for which a linearizable read would have waited for it so far.
+/// the time for which a linearizable read would have waited so far for that index to be applied.
 #[derive(Default)]
 struct Backlog(VecDeque<(u64, Duration)>);
 

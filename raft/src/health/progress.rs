@@ -1,5 +1,5 @@
 //! [`ProgressWatch`]: checks whether writes make progress, and makes a leader step down if the other voters would do
-//! better without it.
+//! better without that leader.
 //!
 //! Heartbeats and reads are small and need no disk, so they succeed over a link that drops large packets, and with a
 //! disk that hangs. So once a second, a *step*, each replica looks at what has become of real writes.
@@ -22,15 +22,15 @@ use crate::transport::{PeerReport, Peers};
 
 /// While entries are still moving to the followers, commits count as stalled only after this many steps.
 const MOVING_STALLS_AFTER: u32 = 12;
-/// While entries are still moving, they count as stuck after this many steps. The largest entry takes 45 s at the
-/// supported bandwidth.
+/// While entries are still moving, they count as stuck after this many steps. The largest entry takes 45 s to send at 3
+/// Mbit/s, the lowest bandwidth that is supported between replicas.
 const MOVING_ENDS_AFTER: u32 = 60;
-/// A step with slow reads outweighs this many steps without, because a follower stops reporting slow reads whenever a
-/// read ends.
+/// A step with slow reads outweighs this many steps without slow reads, because a follower stops reporting slow reads
+/// whenever a read ends.
 const SLOW_READS_WEIGHT: u32 = 2;
 
-/// A leader that has stepped down leads again if no other is elected within this many steps. It may have the only log
-/// that can win.
+/// A leader that has stepped down leads again if no other leader is elected within this many steps. Its log may be the
+/// only one with which a replica can win an election.
 const RESUME_AFTER: u32 = 2 * STEPS;
 
 /// The state of the first entry that is not committed.

@@ -1,7 +1,7 @@
 //! Watches the threads of a replica from a thread that never touches the disk.
 //!
 //! The Raft thread applies small entries and asks for free space, so it hangs when the disk does. All other health
-//! checks run on that thread, and would keep their last result.
+//! checks run on the Raft thread, and would then keep their last result.
 //!
 //! Time is counted in *steps* of one second.
 
@@ -15,7 +15,7 @@ use crate::base::host::{Handle, JoinHandle};
 use crate::base::types::TypeConfig;
 use crate::request::contact::{Contact, Health, STEP, STEPS};
 
-/// Gives a runtime an empty task once a step, and counts the steps for which it has not run.
+/// Gives a runtime an empty task once a step, and counts the steps for which that task has not run.
 struct Probe {
     runtime: Handle,
     task: JoinHandle<()>,
@@ -46,8 +46,8 @@ pub(crate) async fn watch_threads(raft: Handle, api: Handle, health: Arc<Health>
     loop {
         TypeConfig::sleep(STEP).await;
 
-        // Only set the flag that peers are told about. This replica need not report itself as not ready: while its API
-        // threads hang, it answers no readiness probe anyway.
+        // If the threads that serve clients hang, only set `api_hangs`, which is reported to peers. This replica need
+        // not report itself as not ready: while these threads hang, it answers no readiness probe anyway.
         health.api_hangs.store(api.count_missed_steps() >= STEPS, Ordering::Relaxed);
 
         let missed = raft.count_missed_steps();

@@ -1,8 +1,8 @@
 //! [`Levels`]: raises the feature level, and keeps out replicas that do not support the level in force.
 //!
 //! A *feature level* names the commands and formats that the replicas may use; `quilt_state::feature` defines them. The
-//! command that raises it cannot be read by earlier releases. So it enters the log only after every member, learners
-//! included, has just confirmed that it supports the new level, and no member is added meanwhile.
+//! command that raises the level cannot be read by earlier releases. So that command enters the log only after every
+//! member, learners included, has just confirmed that it supports the new level, and no member is added meanwhile.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,6 +1,6 @@
 //! [`Housekeeping`]: the leader's cleanup of the state. It *expires* keys, *compacts* old history, *sweeps* the rows of
-//! dropped clusters, and finally *forgets* the marks that say that they were dropped. Each step is a bounded command in
-//! the log, proposed only when there is work.
+//! dropped clusters, and finally *forgets* the marks that say that these clusters were dropped. Each step is a bounded
+//! command in the log, proposed only when there is work.
 //!
 //! A cluster's *floor* is the revision up to which its history has been compacted. The *window* is the time for which
 //! history is kept. *Cluster time* is the clock that leaders stamp on log entries, by which keys expire.
@@ -37,8 +37,8 @@ const WINDOW_ON_FULL_DISK: Duration = Duration::from_secs(600);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The approximate limit of the object bytes that one command reads. The writes of all tenants wait for the command.
 const COMMAND_BYTES_MAX: usize = 1 << 20;
-/// The mark of a dropped cluster stays for one to two periods of this length, in which caches can find out that it is
-/// gone.
+/// The mark of a dropped cluster stays for one to two periods of this length, in which caches can find out that the
+/// cluster is gone.
 const FORGET_EVERY_MS: u64 = 30_000;
 
 pub(crate) struct Housekeeping {
@@ -137,8 +137,8 @@ impl Housekeeping {
                 if !self.compact(cluster.clone(), floor).await {
                     return Ok(());
                 }
-                // Stop if the floor has not risen, which happens if the cluster was dropped after it wrote this
-                // history.
+                // Stop if the floor has not risen. That happens if the cluster was dropped after it wrote the history
+                // that is to be compacted.
                 if self.applied.horizon().floor(&cluster) <= before {
                     break;
                 }
@@ -157,8 +157,8 @@ impl Housekeeping {
         Ok(())
     }
 
-    /// Removes the marks of dropped clusters. Apply skips the clusters that are not swept yet, which are due again in
-    /// the next period.
+    /// Removes the marks of dropped clusters. The state machine skips the clusters that are not swept yet. These are
+    /// proposed again after `FORGET_EVERY_MS`.
     async fn forget_clusters(&self, clusters: &[String]) {
         for part in clusters.chunks(FORGET_CLUSTERS_MAX) {
             if !self.command(command::Kind::ForgetClusters(ForgetClusters { clusters: part.to_vec() })).await {

@@ -44,7 +44,8 @@ const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 /// A learner does not become a voter while a sync of its log takes this long, and several times as long as the leader's.
 const SLOW_SYNC: Duration = Duration::from_millis(250);
 const TIMES_SLOWER: u32 = 3;
-/// Within this time the voters have dialled a learner that runs, and have reported it.
+/// Within this time the voters have dialled a running learner, and have reported to the leader whether they could
+/// connect.
 const LINKS_WITHIN: Duration = Duration::from_secs(5);
 const LINKS_POLL: Duration = Duration::from_millis(250);
 
@@ -53,7 +54,7 @@ const LINKS_POLL: Duration = Duration::from_millis(250);
 pub(crate) enum Changed {
     /// The replica with this id is in the requested state.
     Done(u64),
-    /// This replica must give up leadership first and has asked another one to take over: retry there.
+    /// This replica must give up leadership first and has asked another replica to take over: retry at the new leader.
     Moved,
 }
 
@@ -118,8 +119,8 @@ impl Membership {
     }
 
     /// Promotes a learner to voter once it has stored everything that the leader's log held at the time of the request.
-    /// It must also answer now, since a voter that is down can leave the others without a majority, and its disk and
-    /// links must be fit for a voter.
+    /// The learner must also answer now, since a voter that is down can leave the others without a majority, and the
+    /// learner's disk and links must be fit for a voter.
     pub(crate) async fn promote(&self, id: u64, timeout: Duration) -> Result<Changed, AdminError> {
         self.require_member(id)?;
         self.levels.admit_member(id)?;
@@ -229,8 +230,9 @@ impl Membership {
         Ok(Changed::Done(id))
     }
 
-    /// Waits until `needed` of these voters have stored what is committed now. If that fails, returns one that has not.
-    /// Answers to heartbeats do not show this: they also get through a link that drops large packets.
+    /// Waits until `needed` of these voters have stored what is committed now. If that fails, returns a voter that has
+    /// not. Answers to heartbeats do not show that a voter keeps up: heartbeats also get through a link that drops
+    /// large packets.
     async fn find_lagging_voter(&self, voters: &[u64], needed: usize) -> Option<u64> {
         let committed = self.metrics().cluster_committed.map(|id| id.index);
         let find_lagging = |metrics: &Metrics| {
@@ -346,8 +348,8 @@ impl Membership {
         }
     }
 
-    /// Transfers leadership, if this replica has it, because another voter reaches more of the others. It does
-    /// not wait for a membership change, which may be stuck for the same reason.
+    /// If this replica leads, transfers leadership to `to`, because that voter reaches more of the other voters. Does
+    /// not wait for a membership change that is under way, because the broken links may block that change too.
     pub(crate) async fn give_way(&self, to: u64) {
         let metrics = self.metrics();
         if metrics.state != openraft::ServerState::Leader || *self.transferred_term.borrow() >= metrics.current_term {
@@ -365,8 +367,8 @@ impl Membership {
         }
     }
 
-    /// Ends this leadership without naming a successor, which would first have to receive the whole log. The heartbeats end,
-    /// and the others elect a leader. Returns whether there was a leadership to end.
+    /// Ends this leadership without naming a successor, because a named successor would first have to receive the whole
+    /// log. The heartbeats end, and the other voters elect a leader. Returns whether there was a leadership to end.
     pub(crate) fn step_down(&self, obstacle: Obstacle) -> bool {
         let metrics = self.metrics();
         let leads =

@@ -1,13 +1,13 @@
 //! [`LogGuard`]: notices that a data directory was put back to an earlier state, as by a VM snapshot.
 //!
 //! Raft assumes that no replica forgets what it has acknowledged. A reverted replica can elect a leader that lacks
-//! committed entries. So a leader remembers what each peer has acknowledged, and reports it to that peer. A replica
-//! whose log is shorter records this on its disk, and stops; its next start repairs the log like a damaged one
-//! ([`crate::repair::rebuild`]).
+//! committed entries. So a leader remembers what each peer has acknowledged, and reports that back to the peer. A
+//! replica whose log is shorter than what it has acknowledged records the loss on its disk, and stops; its next start
+//! repairs the log like a damaged one ([`crate::repair::rebuild`]).
 //!
 //! If no report reached the reverted replica in time, the replicas that still have the lost entries find a *conflict*
-//! between these entries and the new leader's log. They keep their data, and take no part until an operator has chosen
-//! one of the two histories.
+//! between these entries and the new leader's log. These replicas keep their data, and take no part in Raft until an
+//! operator has chosen one of the two histories.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -79,16 +79,16 @@ impl LogGuard {
         last >= committed && !self.lease.abstains()
     }
 
-    /// Whether the entries that a peer has applied may be used to prove that this replica's log lacks entries. They may
-    /// not if the peer has a conflict itself, or if its membership is from before this replica joined: a peer that was
-    /// reverted so far may have been the only voter then, and commits entries on its own.
+    /// Whether the entries that a peer has applied may be used to prove that this replica's log lacks entries. These
+    /// entries prove nothing if the peer has a conflict itself, or if the peer's membership is from before this replica
+    /// joined: a peer that was reverted so far may have been the only voter then, and commits entries on its own.
     fn is_evidence(&self, report: &PeerReport) -> bool {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.log_id().map(|id| id.index);
         let is_from_before = report.health.excluded_at.is_some_and(|index| Some(index) < membership);
         report.health.conflict.is_none() && !is_from_before
     }
 
-    /// Lets this replica vote once the running peers have reported what it has acknowledged to them.
+    /// Lets this replica vote once the running peers have reported which entries this replica has acknowledged to them.
     pub(crate) async fn check_at_start(self: Arc<Self>) {
         let deadline = TypeConfig::now() + FIRST_REPORTS_WAIT;
         while !self.holds_nothing() && TypeConfig::now() < deadline {
@@ -112,7 +112,7 @@ impl LogGuard {
                 self.check_entry(report.term, log_id(report.term, report.applied_index));
             }
 
-            // If the log ends before what this replica has acknowledged to the peer, it was reverted, unless this
+            // If the log ends before what this replica has acknowledged to the peer, the log was reverted, unless this
             // replica knows a later term: only the leader of a later term can remove acknowledged entries.
             let own = self.last_log_id().map_or((0, 0), |last| (last.leader_id.term, last.index));
             let acknowledged = report.health.acknowledged;
@@ -174,7 +174,8 @@ impl LogGuard {
         })
     }
 
-    /// Records a conflict if `entry`, from the log of the leader of `term`, shows that this leader lacks an applied entry.
+    /// Records a conflict if `entry`, from the log of the leader of `term`, shows that this leader lacks an entry that
+    /// was applied here.
     fn check_entry(&self, term: u64, entry: LogId) {
         let applied = self.applied.mark();
         if term > applied.term && contradict(entry, log_id(applied.term, applied.index)) {
@@ -200,7 +201,8 @@ impl LogGuard {
         }
     }
 
-    /// Makes the applied writes durable without the log, which a later start may stop using. They may be the only copy.
+    /// Flushes the state, so that the applied writes are durable without the log, which a later start may stop using.
+    /// This replica may have the only copy of these writes.
     fn flush_state(&self) -> Result<(), StoreError> {
         let (store, _) = self.applied.state();
         store.flush()

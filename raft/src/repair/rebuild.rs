@@ -1,6 +1,6 @@
 //! Repairs a replica whose state and log do not match when it starts. A replica that has lost its state fetches a
-//! peer's. A replica that has lost log entries replaces them by a state that covers them. A state that is ahead of its
-//! log is covered with a snapshot.
+//! peer's state. A replica that has lost log entries replaces them by a state that covers them. If the state is ahead
+//! of the log, the replica takes a snapshot.
 //!
 //! Other replicas rely on this replica's vote and on the entries that it has acknowledged. With both intact, it rejoins
 //! under its own id. It is safe to take a peer's state, because that state holds only committed entries. The state may
@@ -8,9 +8,9 @@
 //! leader: two replicas of three, one of them without a state, are a quorum again as soon as that replica has fetched
 //! the other's state.
 //!
-//! When it is unknown which entries this replica had acknowledged, a leader must first name the end of its log,
-//! confirmed by a quorum of the other replicas. Until this replica has a state that reaches that far, it takes no part
-//! in Raft ([decision 27](../../../docs/decisions)).
+//! When it is unknown which entries this replica had acknowledged, a leader must first name the end of the leader's
+//! log, confirmed by a quorum of the other replicas. Until this replica has a state that reaches that far, it takes no
+//! part in Raft ([decision 27](../../../docs/decisions)).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -134,8 +134,8 @@ pub(crate) async fn repair(
     Ok(repaired)
 }
 
-/// Resumes the log after this replica's own state, if that state covers the entries up to `lost`. Returns whether it
-/// does.
+/// Resumes the log after this replica's own state, if that state covers the entries up to `lost`. Returns whether the
+/// state covers them.
 async fn resume_from_own_state(lost: u64, log: &Arc<dyn LogEngine>, store: &Arc<dyn Store>) -> Result<bool, OpenError> {
     let position = persisted_position(&**store).map_err(|error| OpenError::Storage(error.to_string()))?;
     let Some(position) = position.filter(|position| position.index >= lost) else { return Ok(false) };
@@ -154,7 +154,8 @@ struct Search {
 }
 
 impl Search {
-    /// Returns the entry that the state must reach. While that is unknown, the peer has to be the leader and name it.
+    /// Returns the entry that the state must reach. If that entry is still unknown, asks `peer`, which can name it only
+    /// if it is the leader.
     async fn find_end(&mut self, peer: &Connection, log: &Arc<dyn LogEngine>) -> Result<u64, SnapshotFailed> {
         if let Some(needed) = self.needed {
             return Ok(needed);
@@ -270,9 +271,10 @@ async fn write_durably(write: impl FnOnce(Completion)) -> Result<(), SnapshotFai
     durable.await.map_err(|_| failed("the log has stopped"))?.map_err(failed)
 }
 
-/// Takes a snapshot when the state is ahead of its log, as it may be after a power failure. openraft then purges the
-/// whole log and relies on a snapshot for the missing entries; without one, this replica could not bring any other up
-/// to date. The same applies to a log that starts after a state that replaced lost entries.
+/// Takes a snapshot when the state is ahead of the log, as it may be after a power failure. openraft then purges the
+/// whole log and relies on a snapshot for the missing entries; without a snapshot, this replica could not bring any
+/// other replica up to date. A snapshot is also needed when a state has replaced lost entries and the log starts after
+/// that state.
 pub(crate) async fn cover(
     machine: &Machine<dyn Store>,
     log: &dyn LogEngine,

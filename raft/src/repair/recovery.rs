@@ -2,8 +2,8 @@
 //! starting a new epoch with given voters from a backup.
 //!
 //! Restoring a backup and recovering from a lost quorum are the same step: the state in a backup becomes the start of a
-//! new membership, and everything committed since is given up. Each such start is an *epoch*, which refuses replicas of
-//! an older one.
+//! new membership, and everything committed since is given up. Each such start begins an *epoch*. Replicas refuse peers
+//! of an older epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -151,7 +151,7 @@ impl View {
 /// Applies every entry of the log to the state, whether known to be committed or not, and takes a snapshot. Returns the
 /// number of entries.
 ///
-/// Use this only after the quorum is lost permanently: it also keeps entries that no majority had.
+/// Use this only after the quorum is lost permanently: the replay also keeps entries that no majority had.
 ///
 /// # Errors
 /// The data is damaged, or cannot be written.
@@ -221,7 +221,7 @@ impl From<codec::CodecError> for RecoveryError {
 /// An epoch as operators pass it from replica to replica, `NUMBER-BACKUP`: its number, and a fingerprint of its backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochName {
-    /// The time it was created, in microseconds since the Unix epoch.
+    /// The time at which the epoch was created, in microseconds since the Unix epoch.
     pub number: u64,
     backup: u32,
 }
@@ -230,10 +230,10 @@ impl EpochName {
     /// The epoch that starts from `backup`. `number` is the wall-clock time in microseconds for a new epoch, or the
     /// known number of an existing one.
     ///
-    /// Such numbers only grow, and two restores of one backup get different ones. The number also becomes the epoch's
-    /// first revision. It is higher than any revision that an older epoch can have assigned: the revisions of that
-    /// epoch started at its own time in microseconds, so it would have had to write once in every microsecond since.
-    /// The number stays below 2^53 until the year 2255.
+    /// Such numbers only grow, and two restores of one backup get different numbers. The number also becomes the
+    /// epoch's first revision. It is higher than any revision that an older epoch can have assigned: the revisions of
+    /// the older epoch started at that epoch's own number, so to catch up they would have needed a write in every
+    /// microsecond since. The number stays below 2^53 until the year 2255.
     #[must_use]
     pub fn for_backup(number: u64, backup: &Manifest) -> Self {
         Self { number, backup: fingerprint(backup) }
@@ -321,8 +321,9 @@ impl NewEpoch<'_> {
     }
 }
 
-/// Creates a data directory that starts a new epoch with the state of a backup. Every voter creates its own, from the
-/// same backup and with the same epoch and voters; then all are started as usual. See [`quilt_storage::restore`].
+/// Creates a data directory that starts a new epoch with the state of a backup. Every voter creates its own directory,
+/// from the same backup and with the same epoch and voters; then all voters are started as usual. See
+/// [`quilt_storage::restore`].
 ///
 /// # Errors
 /// See [`RecoveryError`]. The directory is unchanged then.

@@ -1,5 +1,5 @@
-//! [`Removal`]: how a replica learns that it was removed from the membership. It no longer receives the log, so its
-//! peers report the removal in their ping replies.
+//! [`Removal`]: how a replica learns that it was removed from the membership. A removed replica no longer receives the
+//! log, so its peers report the removal in their ping replies.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -31,8 +31,8 @@ impl Removal {
         self.confirmed.load(Ordering::Relaxed)
     }
 
-    /// Evaluates the replies of one round. `own` is the log index of this replica's membership; replies of peers with
-    /// an older one do not count.
+    /// Evaluates the replies to one round of pings. `own` is the log index of this replica's membership; replies of
+    /// peers with an older membership do not count.
     pub(crate) fn record_round(&self, own: u64, replies: &[PingReply]) {
         let informed = replies.iter().filter(|reply| reply.membership_index > 0 && reply.membership_index >= own);
         let members: Vec<bool> = informed.map(|reply| reply.asker_is_member).collect();

@@ -1,5 +1,5 @@
-//! [`Scan`]: scrubs the disk. It reads the whole state and log slowly, over and over, and compares the state with the
-//! hash that apply maintains, so that damage is found before the data is needed.
+//! [`Scan`]: scrubs the disk. It reads the whole state and log slowly, over and over, and compares the state with a
+//! hash that the state machine updates with every applied entry, so that damage is found before the data is needed.
 //!
 //! A *row* is one key with its value in the database that stores the state.
 
@@ -21,7 +21,7 @@ use crate::state::applied::Applied;
 /// Limits how much disk and CPU time the scan uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanPace {
-    /// Bytes read at a time; apply waits meanwhile.
+    /// Bytes read at a time. No log entries are applied meanwhile.
     pub page_bytes: usize,
     /// Pause between two pages.
     pub page_pause: Duration,
@@ -49,7 +49,7 @@ pub struct Scanned {
     pub rows: u64,
     /// Number of log entries that were read.
     pub log_entries: u64,
-    /// Whether the rows have the hash that apply maintains.
+    /// Whether the rows have the hash that the state machine maintains.
     pub fits: bool,
 }
 

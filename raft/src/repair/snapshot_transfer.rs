@@ -1,5 +1,5 @@
-//! Transfers a snapshot: the sender announces it with its manifest, and the receiver asks for the files that it lacks
-//! and receives them in chunks.
+//! Transfers a snapshot: the sender first sends the snapshot's manifest, which lists its files. The receiver asks for
+//! the files that it lacks, and receives them in chunks.
 //!
 //! A leader pushes a snapshot to a lagging follower with [`send`] and [`receive`]. A replica that has lost its state
 //! pulls one from a peer with [`fetch`] and [`offer`].
@@ -107,7 +107,7 @@ async fn send_files(
             let number = usize::try_from(file).unwrap_or(usize::MAX);
             let data = blocking(move || reading.read(number, offset, CHUNK_BYTES)).await?;
             let length = data.len();
-            // An empty file is sent as one empty chunk, so that the receiver completes it.
+            // An empty file is sent as one empty chunk, so that the receiver counts the file as complete.
             if length > 0 || offset == 0 {
                 let chunk = SnapshotPiece { file, offset, data };
                 if parts.send(part(Part::Piece(chunk))).await.is_err() {
@@ -139,7 +139,8 @@ pub(crate) async fn fetch(
 ) -> Result<Box<dyn SnapshotSink>, SnapshotFailed> {
     let failed = |error: &dyn std::fmt::Display| SnapshotFailed(error.to_string());
     let (asks, outgoing) = mpsc::channel(2);
-    // This cannot fail: the receiving end of the channel is in this function, and has room for both messages.
+    // This cannot fail: the receiving end of the channel is in this function, and has room for this message and for the
+    // later `Ask::Wanted`.
     let _ = asks.send(SnapshotAsk { ask: Some(Ask::Index(index)) }).await;
 
     let mut client = connection.snapshots();
@@ -253,7 +254,7 @@ pub(crate) async fn receive(
     let last = match receive_and_install(&raft, home, &mut parts, &progress).await {
         Ok(vote) => Progress::Vote(convert::vote_out(&vote)),
         Err(SendError::Status(status)) => {
-            // The sender has disconnected; complete files are kept for its next attempt.
+            // The sender has disconnected; complete files are kept for the sender's next attempt.
             tracing::warn!(error = status.message(), "receiving a snapshot was interrupted");
             return;
         }

@@ -58,7 +58,8 @@ impl Replica {
         ]
     }
 
-    /// Describes each replica, this one included, that has acknowledged writes which the others have lost.
+    /// Describes each replica, this one included, that still has acknowledged writes which the other replicas have
+    /// lost.
     pub(super) fn describe_conflicts(&self) -> Vec<String> {
         let peers = &self.inner.peers;
         let own = peers.conflict.get().map(|conflict| (self.id().0, conflict.clone()));

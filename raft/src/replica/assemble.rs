@@ -64,7 +64,7 @@ pub(super) async fn assemble(
     feature::check(machine.feature_level(), options.feature_level)?;
     rebuild::cover(&machine, &*log, &snapshots).await.map_err(storage_error)?;
 
-    // The applied state, and the parts that apply notifies.
+    // The applied state, and the parts that the state machine notifies when it has applied entries.
     let horizon = machine.horizon();
     let term = machine.position().unwrap_or_default().term;
     let clock = Arc::new(Clock::new(horizon.cluster_time_ms));
@@ -102,7 +102,7 @@ pub(super) async fn assemble(
     let log_store = LogStore::new(Arc::clone(&log), Arc::clone(&disk));
     let raft: Raft = Raft::new(id, Arc::new(config), network, log_store, state_machine).await.map_err(storage_error)?;
 
-    // The parts that send to the leader, or work on it.
+    // The parts that send requests to the leader, or that are active while this replica leads.
     let leadership = watch::Sender::new(Leadership::Follower);
     let destination = watch::Sender::new(Destination::default());
     let health = Arc::new(Health::new(if options.checks_contact { Contact::Starting } else { Contact::Held }));
@@ -175,7 +175,8 @@ pub(super) async fn assemble(
     Ok(inner)
 }
 
-/// Prepares the connections to peers, and the listener for theirs. A replica without a transport has neither.
+/// Prepares the outgoing connections to peers, and the listener for incoming ones. A replica without a transport has
+/// neither.
 fn connect(
     options: &Options,
     transport: Option<TransportOptions>,

@@ -8,13 +8,13 @@ use crate::base::error::ProposeError;
 /// The decision on a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The whole transaction was applied. Without delete-ranges, operation i has revision `first + i`.
+    /// The whole transaction was applied. Unless it deletes ranges of keys, operation i has revision `first + i`.
     Applied {
         /// Revision of the first operation.
         first: Revision,
         /// Revision of the last operation, at which the state contains the whole transaction.
         last: Revision,
-        /// The progress of each delete-range, in order.
+        /// The progress of each operation that deletes a range of keys, in order.
         ranges: Vec<DeletedRange>,
     },
     /// A compare (a precondition on a key's revision) failed, and nothing was changed.
@@ -26,7 +26,7 @@ pub enum Decision {
     },
 }
 
-/// Progress of a delete-range.
+/// Progress of a *delete-range*: an operation that deletes a range of keys, and may stop before the end of the range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeletedRange {
     pub deleted: u32,

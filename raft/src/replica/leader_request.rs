@@ -1,5 +1,5 @@
-//! Typed requests to services of the leader. They are encoded here, and travel as bytes through [`Replica::serve`] and
-//! [`Replica::ask_leader`].
+//! Typed requests to *services*: named handlers that every replica registers and only the leader runs. The requests are
+//! encoded here, and travel as bytes through [`Replica::serve`] and [`Replica::ask_leader`].
 
 use std::future::ready;
 use std::sync::Arc;
@@ -37,8 +37,8 @@ impl Replica {
         deadline: Duration,
     ) -> Result<Q::Reply, AskError> {
         // The future is boxed because it takes 8 KiB, which would otherwise be part of every caller's future. Most
-        // callers never get here: an API request, for example, asks the leader only when this replica's part of the
-        // rate limit is used up.
+        // callers never get here: an API request, for example, asks the leader only when it exceeds this replica's part
+        // of a rate limit that the replicas share.
         let reply = Box::pin(self.ask_leader(Q::SERVICE, encode(request), deadline)).await?;
         decode(&reply).map_err(|error| AskError::Failed(format!("malformed reply of service {}: {error}", Q::SERVICE)))
     }

@@ -1,7 +1,7 @@
 //! Tests that requests leave nothing in memory, whatever happens to their callers and to the leaders.
 //!
 //! Each process of a replica numbers its writes within a *session*. The state keeps the outcome of each write until a
-//! later write of the session acknowledges it.
+//! later write of the session acknowledges that outcome.
 //!
 //! A *row* is one key with its value in the database that stores the state.
 
@@ -110,8 +110,9 @@ fn kept(replica: &Replica) -> Vec<(&'static str, usize)> {
     all.into_iter().filter(|(_, count)| *count != 0).collect()
 }
 
-/// After shutdown, a replica releases its log and its store with the last handle, although the services registered with
-/// it hold a clone of it. A restart after damage, in the same process, needs the data directory to itself.
+/// After shutdown, a replica releases its log and its store when the last `Replica` handle is dropped, although a
+/// registered service holds a clone of that handle. A restart after damage, in the same process, needs the data
+/// directory to itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_replica_releases_its_data() {
     let parts = Parts::memory();

@@ -9,7 +9,7 @@
 //! The other files are tests that need the internals of a whole replica.
 //!
 //! A *leadership* is the period in which one replica leads in one term. A *fenced* write is appended only under the
-//! leadership that it names. A replica has *contact* while a leader with a majority answers it.
+//! leadership that it names. A replica has *contact* while it gets answers from a leader that a majority follows.
 
 pub(crate) mod admin;
 mod alarms;
@@ -120,7 +120,7 @@ struct Inner {
     membership: Arc<Membership>,
     disk: Arc<Disk>,
     lease: Arc<Lease>,
-    /// The description that peers show in their status.
+    /// The description of this replica that its peers show in their status.
     about: Arc<RwLock<Bytes>>,
     scanned: Arc<parking_lot::Mutex<Option<Scanned>>>,
     scanned_bytes: Arc<std::sync::atomic::AtomicU64>,
@@ -202,8 +202,8 @@ impl Replica {
         self.inner.options.id
     }
 
-    /// Applies a transaction exactly once, from any replica. Returns after this replica has applied it too, unless it
-    /// lags.
+    /// Applies a transaction exactly once, from any replica. Returns after this replica has applied the transaction
+    /// too, unless this replica lags.
     ///
     /// # Errors
     /// See [`ProposeError`]. Without a leader, this waits until the deadline, unless [contact](Contact) is lost already.
@@ -233,8 +233,8 @@ impl Replica {
         self.request(txn, LOCAL_DEADLINE, Some(leader)).await
     }
 
-    /// Writes data that no request waits for and whose loss is acceptable, such as Events. It yields to other
-    /// writes, has a rate limit, and is not retried when the leadership ends. Returns once it is applied.
+    /// Writes data that no request waits for and whose loss is acceptable, such as Events. Such a write yields to other
+    /// writes, has a rate limit, and is not retried when the leadership ends. Returns once the write is applied.
     ///
     /// # Errors
     /// See [`ProposeError`]; [`ProposeError::Exceeded`] when the tenant has too many background writes.
@@ -271,7 +271,8 @@ impl Replica {
             let session = session.wait_for(Option::is_some).await.map_err(|_| ProposeError::Stopped)?;
             (*session).ok_or(ProposeError::NotApplied)
         };
-        // Nothing is sent before the log has registered this process's session, within which its requests are numbered.
+        // Nothing is sent before an entry in the log has registered this process's *session*, the id under which the
+        // process numbers its requests.
         let registered = TypeConfig::timeout(deadline, self.unless_stopped(registered)).await;
         let session = registered.map_err(|_| ProposeError::NotApplied)?.ok_or(ProposeError::Stopped)??;
 
@@ -557,7 +558,7 @@ impl Replica {
         }
     }
 
-    /// Sets a description that peers show in their status, see [`crate::Member::about`].
+    /// Sets a description of this replica that its peers show in their status, see [`crate::Member::about`].
     pub fn describe(&self, about: String) {
         *self.inner.about.write() = about.into();
     }
@@ -584,7 +585,8 @@ impl Replica {
         self.inner.peers.silent_for(leader).is_some_and(|silent_for| silent_for < limit)
     }
 
-    /// Cluster time, the clock that every expiry counts by, as this replica estimates it.
+    /// This replica's estimate of cluster time: the clock that leaders stamp on log entries, and that every expiry
+    /// counts by.
     #[must_use]
     pub fn cluster_time_ms(&self) -> u64 {
         self.inner.clock.now_ms()

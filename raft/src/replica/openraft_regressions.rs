@@ -1,13 +1,13 @@
 //! Bugs that were fixed in openraft and must stay fixed. Each test brings our replicas, with our settings, log and state
-//! machine, into the situation in which the bug showed. The simulation finds only one of them (#1802): the others are too
-//! rare for it.
+//! machine, into the situation in which the bug showed. The simulation finds only one of the bugs (#1802): the other
+//! bugs are too rare for it.
 //!
 //! These are tested elsewhere:
 //! - #1892: also by openraft's own suite, in `storage_suite`.
 //! - #1960: `tests/raft/memory.rs`.
 //! - Answers from before a follower lost its log still counted. openraft's fix needs `allow_log_reversion`, which is never
 //!   set here. Instead `rpc::network` stops a peer that contradicts what it has acknowledged, before openraft learns
-//!   of it: `a_replica_that_lost_its_log_does_not_count`.
+//!   of the contradiction: `a_replica_that_lost_its_log_does_not_count`.
 //! - A restarted replica counted as recovered too early. openraft's own wait is not used: a replica is ready once it has
 //!   served a linearizable read, `a_replica_is_not_ready_before_the_read_index_is_applied`.
 
@@ -158,9 +158,10 @@ impl Deposed {
     }
 }
 
-/// openraft #1761: a leader is deposed with requests pending, and instead of truncating their entries, a snapshot that
-/// ends after its log covers them. The requests are answered, and the replica becomes a follower. The bug looked the
-/// waiting request up in the log when the next entry was applied, which stopped the replica for good.
+/// openraft #1761: a leader is deposed with requests pending. The entries of these requests are not truncated, but
+/// covered by a snapshot that ends after the leader's log. The requests are answered, and the replica becomes a
+/// follower. The bug looked the waiting request up in the log when the next entry was applied, which stopped the
+/// replica for good.
 #[tokio::test]
 async fn a_snapshot_that_covers_pending_requests_answers_them() {
     let scene = Deposed::begin().await;
@@ -183,8 +184,8 @@ async fn a_snapshot_that_covers_pending_requests_answers_them() {
 }
 
 /// openraft #1808: an uncommitted membership change disappears with the entry that a snapshot covers, even if the
-/// snapshot's own membership is at an earlier index. A replica that kept it would count majorities among voters that no
-/// other replica knows.
+/// snapshot's own membership is at an earlier index. A replica that kept the change would count majorities among voters
+/// that no other replica knows.
 #[tokio::test]
 async fn an_installed_snapshot_sets_the_members() {
     let scene = Deposed::begin().await;
@@ -209,8 +210,8 @@ async fn an_installed_snapshot_sets_the_members() {
 async fn a_snapshot_of_another_history_is_not_installed() {
     let here = Alone::start(1).await;
     let other = Alone::start(2).await.restarted().await;
-    // Write once on each replica first. After that it appends no entries by itself, so the two logs can be brought to
-    // the same length.
+    // Write once on each replica first. After that write a replica appends no entries by itself, so the two logs can be
+    // brought to the same length.
     for alone in [&here, &other] {
         alone.write_up_to(alone.last() + 1).await;
     }
@@ -235,8 +236,9 @@ async fn a_snapshot_of_another_history_is_not_installed() {
     assert_eq!(after.state_hash, before.state_hash);
 }
 
-/// openraft #1828: a learner is added while it cannot be reached, and the whole log is purged before it can. Although
-/// there is no entry to probe it with, and no new one is written, it receives a snapshot.
+/// openraft #1828: a learner is added while it cannot be reached, and the whole log is purged before the learner
+/// becomes reachable. Although the leader has no entry to probe the learner's log with, and no new entry is written,
+/// the learner receives a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_catches_up_after_the_whole_log_was_purged() {
     let authority = Authority::new();
@@ -284,7 +286,8 @@ async fn a_learner_catches_up_after_the_whole_log_was_purged() {
 }
 
 /// openraft #1747: a leader that was asked to hand over to a replica that has just stopped confirms no more reads. Each
-/// confirmation would show its followers that it is alive, and there would be no new leader as long as a client reads.
+/// confirmation would show the followers that this leader is alive, and there would be no new leader as long as a
+/// client reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_do_not_block_a_leadership_transfer() {
     let mut replicas = trio().await;
@@ -406,9 +409,9 @@ impl RaftNetworkV2<TypeConfig> for ScriptedPeer {
     }
 }
 
-/// openraft #1802: two of seven voters have stored an uncommitted entry, and the second of them stores another one. The
-/// leader's list of stored indexes is then out of order and must be sorted again; otherwise the next answer makes an
-/// entry that three have stored count as stored by four.
+/// openraft #1802: two of seven voters have stored an uncommitted entry, and the second of these voters stores another
+/// entry. The leader's list of stored indexes is then out of order and must be sorted again; otherwise the next answer
+/// makes an entry that three voters have stored count as stored by four.
 #[tokio::test]
 async fn an_entry_on_three_of_seven_is_not_committed() {
     let everything = (2..=7).map(|id| (id, watch::Sender::new(u64::MAX)));
@@ -489,8 +492,8 @@ impl RaftStateMachine<TypeConfig> for Mute {
     }
 }
 
-/// openraft #1816: a lost answer ends the wait for it with an error instead of leaving it waiting forever. A membership
-/// change waits inside openraft; a write waits on a channel, as the proposer does.
+/// openraft #1816: if the state machine drops the answer to an entry, the caller gets an error instead of waiting
+/// forever. A membership change waits inside openraft; a write waits on a channel, as in `request::proposer`.
 #[tokio::test]
 async fn a_lost_answer_ends_the_wait() {
     let (machine, log, network) = machine();

@@ -30,8 +30,8 @@ pub struct Options {
     pub history_budget_bytes: u64,
     /// Size of the log kept for peers that were away.
     pub log_keep_bytes: u64,
-    /// Disk space to keep free: below it, new objects are refused. On a small disk the reserve is at most two thirds of
-    /// the disk.
+    /// Disk space to keep free: with less free space, new objects are refused. On a small disk this reserve is at most
+    /// two thirds of the disk.
     pub disk_reserve_bytes: u64,
     /// The configured peers. A replica that has lost its state and has no stored members asks these peers for their
     /// state.
@@ -39,7 +39,7 @@ pub struct Options {
     /// When no log write becomes durable for this long, the disk has stalled and the replica stops.
     pub disk_stalled: Duration,
     /// Whether the replica checks that it has [contact](crate::Contact) with a majority. Otherwise it assumes that it
-    /// always has.
+    /// always has contact.
     pub checks_contact: bool,
     /// How fast and how often the state is scanned for damage.
     pub scan: ScanPace,

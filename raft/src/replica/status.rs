@@ -60,7 +60,7 @@ pub struct Member {
     pub term: Option<u64>,
     /// How long a sync of the member's log takes, by its last report, if there was one recently.
     pub log_sync_us: Option<u64>,
-    /// Whether the member considers its disk slow; it should not lead then while another replica can.
+    /// Whether the member considers its disk slow; the member should then not lead while another replica can.
     pub disk_is_slow: Option<bool>,
     /// How much room the member's disk has, by its last report.
     pub disk_room: Option<Room>,
@@ -79,7 +79,7 @@ pub struct Status {
     /// The epoch of the control plane; every restore starts a new one.
     pub epoch: u64,
     pub role: Role,
-    /// The leadership as published to the layers above.
+    /// The leadership as `Replica::leadership` publishes it.
     pub leadership: Leadership,
     pub term: u64,
     /// The current leader, if this replica has contact with it.
@@ -109,7 +109,7 @@ pub struct Status {
     pub cluster_time_ms: u64,
     /// On the leader, the time since a quorum last acknowledged it.
     pub quorum_acknowledged_ms: Option<u64>,
-    /// The feature level in force here, and the members that hold back the next one.
+    /// The feature level in force here, and the members that hold back the next level.
     pub feature_level: FeatureLevels,
     pub members: Vec<Member>,
     /// Whether a membership change is under way.
@@ -120,7 +120,7 @@ pub struct Status {
     pub silent_voters: Vec<ReplicaId>,
     /// The voters that answer, but say that they do not serve.
     pub unready_voters: Vec<ReplicaId>,
-    /// Whether a member has acknowledged writes that the others have lost.
+    /// Whether a member still has acknowledged writes that the other members have lost.
     #[serde(skip)]
     pub has_conflict: bool,
     /// Whether a member that runs cannot connect to another one.
@@ -197,8 +197,8 @@ pub struct FeatureLevels {
     pub in_force: u32,
     /// The highest level that any member supports, as far as this replica knows.
     pub highest_supported: u32,
-    /// Members that do not support that level, or have not reported recently. The leader does not raise the level to it
-    /// while there are any.
+    /// Members that do not support `highest_supported`, or have not reported recently. The leader does not raise the
+    /// level that far while this list has any members.
     pub held_back_by: Vec<ReplicaId>,
 }
 

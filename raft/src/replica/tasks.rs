@@ -54,7 +54,8 @@ pub(super) struct Listening {
     pub(super) tls: Arc<Tls>,
     /// The runtime for snapshots.
     pub(super) apart: Handle,
-    /// Peers that have closed or reset their control connection.
+    /// Receives the id of each peer that has closed or reset its control connection, which carries votes and
+    /// heartbeats.
     pub(super) reset: mpsc::UnboundedReceiver<u64>,
 }
 
@@ -148,7 +149,7 @@ fn monitor_health(inner: &Inner) {
 }
 
 /// Starts the tasks that raise the feature level (the version of commands and formats in use), finish abandoned
-/// membership changes, and carry out new ones.
+/// membership changes, and carry out new membership changes.
 fn change_membership(inner: &Inner, levels: Arc<Levels>) {
     let membership = Arc::clone(&inner.membership);
     let proposer = Arc::clone(&inner.proposer);
@@ -228,7 +229,7 @@ fn watch_disk(inner: &Inner) {
     stop_after(inner, watch.run());
 }
 
-/// Stops the replica when a task ends, for the reason that it returns.
+/// Stops the replica when `task` ends, for the reason that the task returns.
 fn stop_after(inner: &Inner, task: impl Future<Output = String> + Send + 'static) {
     let stopper = inner.stopper.clone();
     TypeConfig::spawn(async move { stopper.stop(&task.await) });
@@ -282,7 +283,8 @@ fn scan(inner: &Inner, audit: Arc<Audit>) {
     TypeConfig::spawn(scan.run());
 }
 
-/// Accepts connections from peers, pings them, and reacts when one of them ends.
+/// Starts the tasks that accept connections from peers, ping the peers, and start an election if the connection to the
+/// leader ends and the leader is gone.
 fn serve_peers(inner: &Inner, listening: Listening) {
     let Listening { listener, tls, apart, reset } = listening;
     let guard = Arc::new(LogGuard {

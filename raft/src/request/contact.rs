@@ -1,9 +1,10 @@
 //! [`Contact`] and [`Health`]: whether this replica can serve, kept up to date so that a request need not ask a peer.
 //!
-//! Heartbeats do not show that: a follower also gets them from a leader that has lost its majority, and over a link
-//! that works in one direction only. So once a second each replica asks for a read index, as a linearizable read does.
+//! Heartbeats do not show whether a replica can serve: a follower also gets them from a leader that has lost its
+//! majority, and over a link that works in one direction only. So once a second each replica asks for a read index, as
+//! a linearizable read does.
 //! An answer is a *confirmation* that this replica has reached a leader, and that the leader has reached a majority.
-//! The tasks that set these values are in [`crate::health`].
+//! The tasks that update `Contact` and `Health` are in [`crate::health`].
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,8 +16,8 @@ use crate::base::settings::LEASE_MAX;
 /// does not count as a loss.
 pub(crate) const CONTACT_TIMEOUT: Duration = LEASE_MAX;
 
-/// A timeout is waited for in this many steps, so that a suspension of the process counts as one of them. A step is also
-/// the pause between two confirmations.
+/// `CONTACT_TIMEOUT` is waited for in this many steps, so that a suspension of the process counts as a single step. A
+/// step is also the pause between two confirmations.
 pub(crate) const STEPS: u32 = 5;
 pub(crate) const STEP: Duration = CONTACT_TIMEOUT.checked_div(STEPS).expect("there are steps");
 
@@ -32,7 +33,7 @@ pub enum Contact {
     Behind,
     /// No leader with a majority answers the replica.
     Lost,
-    /// The replica has contact, but writes through it are not committed.
+    /// The replica has contact, but the writes that it accepts from clients are not committed.
     Stalled,
     /// The replica's Raft thread does not run, most likely because it waits for the disk.
     Hung,

@@ -1,5 +1,5 @@
-//! [`Destination`]: tracks the leader for all tasks that send to it. The same task follows changes of the membership,
-//! and notices when openraft stops.
+//! [`Destination`]: the current leader, for all tasks that send requests to the leader. The task that tracks the leader
+//! also follows changes of the membership, and notices when openraft stops.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::transport::Peers;
 /// The leader to send requests to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Destination {
-    /// Counts changes of leadership; after each one, everything is resent.
+    /// Counts changes of leadership; after each change, all unanswered requests are resent.
     pub(crate) generation: u64,
     /// The leader, once it accepts requests; `None` while there is none.
     pub(crate) leader: Option<u64>,

@@ -1,6 +1,6 @@
 //! How a request on any replica reaches the leader.
 //!
-//! - [`destination`]: which replica leads, and [`contact`]: whether it can be reached.
+//! - [`destination`]: which replica leads, and [`contact`]: whether the leader can be reached.
 //! - A write: [`request_forwarder`] sends it to the leader, whose [`proposer`] batches writes into log entries. The
 //!   path ends in [`crate::apply`].
 //! - A linearizable read: [`read`] asks the leader for the index that this replica must have applied.

@@ -38,7 +38,8 @@ use crate::state::applied::Applied;
 use crate::state::clock::Clock;
 use crate::state::meter::{self, Reservation};
 
-/// Maximum size of a raft entry with several commands. On a slow link, nothing commits until all of it has arrived.
+/// Maximum size of a raft entry with several commands. On a slow link, nothing commits until the whole entry has
+/// arrived.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of commands in one raft entry.
 pub(crate) const ENTRY_COMMANDS_MAX: usize = 4_096;
@@ -106,7 +107,8 @@ struct Queue {
     background_at: Option<Instant>,
     /// Requests queued or in flight; submitting one of them again has no effect.
     known: HashSet<Key>,
-    /// Per session: up to where the client has received its outcomes, and up to where the log records that.
+    /// For each session, two sequence numbers: up to where the session's replica has received its outcomes, and up to
+    /// where that receipt is recorded in the log.
     acknowledged: BTreeMap<u64, (u64, u64)>,
     /// Whether an entry is needed just for its time stamp.
     advance_time: bool,
@@ -121,7 +123,7 @@ pub(crate) struct Proposer {
     applied: Arc<Applied>,
 }
 
-/// One Raft entry, and what to release and whom to notify once it is applied.
+/// One Raft entry, and what to release and whom to notify once the entry is applied.
 #[derive(Default)]
 struct Proposal {
     entry: Entry,
@@ -218,8 +220,8 @@ impl Proposer {
         Ok(shed)
     }
 
-    /// Accepts one of the leader's own commands. The receiver yields `true` once it is applied; if the sender is
-    /// dropped, the outcome is unknown.
+    /// Accepts one of the leader's own commands. The returned channel yields `true` once the command is applied; if the
+    /// channel closes instead, the outcome is unknown.
     pub(crate) fn command(&self, kind: command::Kind) -> Result<oneshot::Receiver<bool>, Refused> {
         let leader = self.leads()?;
         let command = Command { kind: Some(kind) };
@@ -246,7 +248,7 @@ impl Proposer {
     }
 
     /// Accepts a write that no request waits for. It is proposed when there is nothing else to propose, within a rate
-    /// limit, and dropped with the leadership. The receiver yields `true` once it is applied.
+    /// limit, and dropped when the leadership ends. The returned channel yields `true` once the write is applied.
     pub(crate) fn background(
         &self,
         txn: Txn,
@@ -332,7 +334,8 @@ impl Proposer {
         self.queue.lock().known.len()
     }
 
-    /// Takes the next entry from the queue: new acknowledgements of sessions first, then as many commands as fit.
+    /// Takes the next entry from the queue. The entry first records which further outcomes each session has received,
+    /// and then holds as many commands as fit.
     fn take(&self, leader: LeaderId, requests: &Requests) -> Option<Proposal> {
         let mut queue = self.queue.lock();
         if queue.items.is_empty() && !queue.advance_time {
@@ -375,7 +378,8 @@ impl Proposer {
         Some(proposal)
     }
 
-    /// Empties the queue because this replica does not lead. The senders retry with the next leader.
+    /// Empties the queue because this replica does not lead. The replicas that sent the requests retry with the next
+    /// leader.
     fn clear(&self, requests: &Requests) {
         let mut queue = self.queue.lock();
         // The background writes are dropped too, which notifies their waiters.
@@ -433,7 +437,7 @@ impl Proposer {
             let finished = std::pin::pin!(finished);
             let woken = std::pin::pin!(self.wake.notified());
             let changed = std::pin::pin!(leadership.changed());
-            // While something is in flight, background writes wait for it to finish, not for their timer.
+            // While a proposal is in flight, background writes wait for that proposal to finish, not for their timer.
             let background = self.background_due();
             let background = if held.is_some() && idle { background } else { None };
             let due = std::pin::pin!(async {
@@ -538,8 +542,8 @@ mod tests {
         assert!(first.await.is_err(), "its waiter is notified");
     }
 
-    /// A full queue accepts nothing more and names the rejected requests and the limit. It still recognizes those it
-    /// has accepted, and accepts the others once there is room.
+    /// A full queue accepts nothing more and names the rejected requests and the limit. It still recognizes the
+    /// requests that it has accepted, and accepts the rejected ones once there is room.
     #[tokio::test]
     async fn a_full_queue_names_its_limit() {
         let (proposer, _leadership) = leading();

@@ -1,8 +1,8 @@
 //! [`ReadIndex`]: linearizable reads on every replica, by Raft's ReadIndex algorithm (dissertation, section 6.4).
 //!
 //! In one *round* the leader has a quorum confirm that it still leads, and returns its commit index. One round serves
-//! all reads that were waiting when it began; a later read waits for the next one. A follower asks the leader once per
-//! round, over the control connection. Correctness depends on no clock.
+//! all reads that were waiting when it began; a later read waits for the next round. A follower asks the leader once
+//! per round, over the connection that also carries heartbeats. Correctness depends on no clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,7 @@ impl ReadIndex {
         self.ask().await.map_err(|_| ReadError::Stopped)
     }
 
-    /// Waits until everything acknowledged before this call is applied here.
+    /// Waits until every write that any replica acknowledged to a client before this call is applied here.
     pub(crate) async fn linearize(&self, deadline: Duration) -> Result<(), ReadError> {
         let confirmed = self.ask();
         let wait = async {
@@ -91,7 +91,7 @@ impl ReadIndex {
                 self.wake.notified().await;
             }
 
-            // Take only the reads that are waiting now: the round must begin after them.
+            // Take only the reads that are waiting now: a round may serve only reads that arrived before it began.
             let mut waiting = std::mem::take(&mut *self.waiters.lock());
             waiting.retain(|waiter| !waiter.is_closed());
             if waiting.is_empty() {
@@ -166,8 +166,8 @@ mod tests {
     use crate::disk::parts::Parts;
 
     /// openraft's own wait after a restart (fixed in alpha.29) ended with the first commit index that a leader sent,
-    /// which may be older than what this replica had served before. Here a replica is ready after one linearizable
-    /// read, which waits for the index that the leader returned for it.
+    /// which may be older than the state that this replica had served before the restart. In this crate a replica is
+    /// ready after one linearizable read, which waits for the index that the leader returned for that read.
     #[tokio::test]
     async fn a_replica_is_not_ready_before_the_read_index_is_applied() {
         let store = Parts::memory().store;

@@ -1,6 +1,6 @@
 //! [`RequestForwarder`]: forwards this replica's writes to the leader, and resends them until they are answered. It
-//! also registers in the log the *session* in which they are numbered, which stands for one process lifetime of this
-//! replica.
+//! also registers in the log the *session* in which the writes are numbered. A session stands for one process lifetime
+//! of this replica.
 //!
 //! A request keeps its id however often it is sent; the state machine applies each id once.
 
@@ -119,7 +119,8 @@ impl RequestForwarder {
         }
     }
 
-    /// Sends one batch and records the answers. Owns what it needs, so that it can outlive this iteration.
+    /// Sends one batch and records the answers. The future owns what it needs, so that it can outlive an iteration of
+    /// the loop in `run`.
     fn send(
         &self,
         leader: u64,
@@ -186,8 +187,8 @@ fn send_here(
     advance_time: bool,
     batch: Option<Outgoing>,
 ) {
-    // Ignore it if the proposer refuses a call: what it has not accepted is resent, or the caller has already received
-    // an error.
+    // Errors of the proposer are ignored: what it has not accepted is resent, or the client of the request has already
+    // received an error.
     if let Some(session) = register {
         let _ = proposer.command(command::Kind::RegisterSession(RegisterSession { session, replica: id }));
     }
@@ -210,7 +211,7 @@ fn send_here(
     }
 }
 
-/// Builds the message for the leader. Also returns the session that it is for.
+/// Builds the message for the leader. Also returns the session that the message belongs to.
 fn to_request(
     id: u64,
     held: Option<LeaderId>,
@@ -231,8 +232,8 @@ fn to_request(
         request.trace_ids = batch.trace_ids.into_iter().map(String::from).collect();
         for (txn, fence) in batch.txns {
             match (fence, txn.request_id) {
-                // A request with a fence is valid only in the term in which this replica led when it was made, so it is
-                // never sent to another leader.
+                // A request with a fence is valid only in the term in which this replica led when the request was made,
+                // so the request is never sent to another leader.
                 (Some(fence), Some(id)) if held != Some(fence) => requests.refused(id.session, id.sequence),
                 (Some(_), _) => {}
                 (None, _) => request.txns.push(Txn::clone(&txn)),

@@ -59,7 +59,8 @@ impl Services {
     /// Removes all handlers, to break reference cycles: most handlers hold the replica.
     pub(crate) fn clear(&self) {
         let ended = std::mem::take(&mut *self.handlers.write());
-        // The handlers are dropped outside the lock, since one may hold the last reference to much else.
+        // The handlers are dropped outside the lock, since dropping a handler may also drop everything that only it
+        // still refers to.
         drop(ended);
     }
 
@@ -86,7 +87,7 @@ impl Services {
         }
     }
 
-    /// Asks the leader, and retries until one answers or the deadline has passed.
+    /// Asks the leader, and retries until a leader answers or the deadline has passed.
     pub(crate) async fn ask(&self, service: &str, body: Bytes, deadline: Duration) -> Result<Bytes, AskError> {
         if body.len() > MESSAGE_BYTES_MAX {
             return Err(AskError::TooLarge { bytes: body.len(), limit: MESSAGE_BYTES_MAX });

@@ -26,7 +26,7 @@ use crate::transport::sockets::tls::{self, Tls};
 
 /// Maximum number of TLS handshakes at once.
 const HANDSHAKES_MAX: usize = 64;
-/// Maximum number of accepted connections that wait for their server.
+/// Maximum number of accepted connections that wait for a gRPC server to take them.
 const ACCEPTED_MAX: usize = 16;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -39,7 +39,8 @@ async fn handshake(acceptor: TlsAcceptor, socket: TcpStream) -> io::Result<PeerS
     Ok(PeerStream::new(stream, peer))
 }
 
-/// Accepts peers until the replica stops. The runtime `apart` serves snapshots, the current one everything else.
+/// Accepts peers until the replica stops. The runtime `apart` serves snapshots, and the current runtime serves
+/// everything else.
 pub(crate) async fn listen(
     listener: std::net::TcpListener,
     tls: Arc<Tls>,
@@ -132,7 +133,8 @@ impl Acceptor {
         }
     }
 
-    /// Reads the first byte and passes the connection to the runtime that serves its purpose.
+    /// Reads the first byte, which names the connection's `Purpose`, and passes the connection to the runtime that
+    /// serves that purpose.
     async fn dispatch(self, mut socket: TcpStream, permit: tokio::sync::OwnedSemaphorePermit) -> io::Result<()> {
         socket.set_nodelay(true)?;
 

@@ -16,7 +16,8 @@ use crate::transport::connection::PEER_MESSAGE_BYTES_MAX;
 use crate::transport::modelled::net::Accepts;
 use crate::transport::modelled::{Listener, PeerId, PeerStream, Tls, call};
 
-/// Counts the bytes of a request's body on the link to its sender, as the product does on the socket.
+/// Adds the bytes of a request's body to the count of bytes received from the request's sender. Outside the simulation
+/// these bytes are counted on the socket.
 fn count_received(service: &Service, request: http::Request<tonic::body::Body>) -> http::Request<tonic::body::Body> {
     let link = service.peers.link(request.extensions().get::<PeerId>().map_or(0, |peer| peer.0));
     request.map(|body| {

@@ -1,6 +1,7 @@
-//! [`Admission`]: decides which peers a replica accepts. In its introduction a peer names its control plane, the epoch
-//! (which changes with each restore from a backup), itself and the replica that it wants to reach. All four must be
-//! right, and its certificate must name the replica that it claims to be.
+//! [`Admission`]: decides which peers a replica accepts. A peer begins each connection with an *introduction*, in which
+//! it names its control plane, the epoch (which changes with each restore from a backup), itself and the replica that
+//! it wants to reach. All four must be right, and the peer's certificate must name the replica that the peer claims to
+//! be.
 
 use quilt_proto::ReplicaId;
 
@@ -14,7 +15,7 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Returns the peer's id, or why it is refused. `proven` is the replica that its certificate names.
+    /// Returns the peer's id, or why the peer is refused. `proven` is the replica that the peer's certificate names.
     pub(super) fn check(&self, proven: Option<u64>, hello: &Hello) -> Result<u64, String> {
         let Hello { cluster, epoch, from, to } = hello;
         if *cluster != self.cluster {

@@ -37,7 +37,7 @@ use crate::transport::{PeerError, SILENCE_MAX};
 
 /// Maximum number of requests of one peer answered at once; further ones wait in the socket.
 const ANSWERING_MAX: usize = 1_024;
-/// How long a heartbeat waits for the disk: the duration of a write to an idle one.
+/// How long the answer to a heartbeat waits for the disk: the duration of a write to an idle disk.
 const STORED_WITHIN: Duration = Duration::from_millis(1);
 
 /// Serves one peer until its connection closes.
@@ -56,7 +56,7 @@ pub(crate) async fn serve(service: Arc<Service>, stream: PeerStream) {
     tracing::debug!(peer, %ended, "a peer has closed its control connection");
 }
 
-/// Reads the peer's introduction, and answers whether the peer is accepted.
+/// Reads the peer's introduction (its first frame, which says who it is), and answers whether the peer is accepted.
 async fn introduce(
     service: &Service,
     peer: u64,
@@ -183,8 +183,8 @@ async fn handle_heartbeat(service: &Service, peer: u64, request: AppendRequest) 
         lease_ms = millis(service.lease.renew(vote, arrived, service.peers.link(peer).round_trip()));
     }
 
-    // Leave the matched log id out of the answer: it may be sent before the log is durable, so it must not say what is
-    // stored.
+    // Leave the matched log id out of the answer: the answer may be sent before the log is durable, so it must not say
+    // what is stored.
     Ok(AppendReply { lease_ms, ..convert::append_reply_out(&result.map(|_| None)) })
 }
 
@@ -283,7 +283,7 @@ fn build_report(service: &Service, peer: u64) -> PingReply {
 }
 
 /// Converts openraft's answer and adds cluster time (the clock that leaders stamp on log entries) to it. Heartbeats
-/// carry that time too, but the candidate may have started after the last heartbeat.
+/// carry that time too, but the candidate's process may have started after the last heartbeat.
 fn to_vote_reply(service: &Service, reply: &VoteResponse<TypeConfig>) -> VoteReply {
     VoteReply { cluster_time_ms: service.clock.certain_ms(), ..convert::vote_reply_out(reply) }
 }
@@ -301,13 +301,13 @@ async fn would_vote(service: &Service, request: &VoteRequest<TypeConfig>) -> Res
     Ok(to_vote_reply(service, &VoteResponse::new(vote, last, granted)))
 }
 
-/// Passes a heartbeat to openraft, but does not keep its sender waiting for the disk.
+/// Passes a heartbeat to openraft, but does not keep the leader waiting for this replica's disk.
 ///
 /// openraft answers when the log is durable up to the entry that the heartbeat names. On a busy or stalled disk that is
 /// long after the leader has stopped waiting, and a leader without a quorum of answers falls silent, which causes a
 /// needless election. A heartbeat asks for less: whether this replica still follows is known as soon as openraft has
-/// processed it, and a crash cannot change that once the leader's vote is durable. Only the answers to appends say what
-/// is stored.
+/// processed the heartbeat, and a crash cannot change that once this replica's vote for the leader is durable. Only the
+/// answers to appends say what is stored.
 async fn append_heartbeat(
     service: &Service,
     request: AppendEntriesRequest<TypeConfig>,
@@ -330,9 +330,9 @@ async fn append_heartbeat(
 }
 
 /// Returns the index up to which a replica that has lost its log must hold the state before it may take part in Raft
-/// again. A quorum confirms this leader after the request, and the requesting replica is not part of it, since it does
-/// not run Raft. So every entry that it has acknowledged and forgotten, and that another leader could rely on, is in
-/// this leader's log.
+/// again. A quorum confirms this leader after the request. The requesting replica is not part of that quorum, since it
+/// does not run Raft. So every entry that the requesting replica has acknowledged and forgotten, and that another
+/// leader could rely on, is in this leader's log.
 async fn rejoin(service: &Service, peer: u64) -> Result<RejoinReply, String> {
     if let Ok(connection) = service.peers.get(peer) {
         connection.note_lost_log();

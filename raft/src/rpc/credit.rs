@@ -1,13 +1,14 @@
 //! [`Credit`]: makes sure that openraft credits a peer's answer to the append that it answers.
 //!
 //! For reads and for its lease, openraft derives from the answers when a leader was last followed. A request without
-//! entries, which only carries a new commit index, ends where the previous one ended. If a late answer to the previous
-//! request counted as an answer to the later one, a leader that was replaced long ago would seem to be followed now. openraft
-//! avoids that by crediting the earliest of these requests, also when the later one was answered.
+//! entries, which only carries a new commit index, ends at the same entry as the previous request. If a late answer to
+//! the previous request counted as an answer to the later one, a leader that was replaced long ago would seem to be
+//! followed now. openraft avoids that by crediting the earliest request that ends at an entry, even when the answer
+//! belongs to a later request.
 //!
 //! This module holds back an answer while a later request that ends at the same entry is under way. The answer to that
-//! later request replaces it, and also shows that the peer followed at the later time. After passing on an answer, the
-//! module sends no request until openraft has processed the answer.
+//! later request replaces the held answer, and also shows that the peer followed at the later time. After passing on an
+//! answer, the module sends no request until openraft has processed the answer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -39,7 +40,7 @@ struct CreditState {
     giver: Option<Waker>,
 }
 
-/// The id of the last entry of a request, or of the entry before it if it has none.
+/// The id of a request's last entry; for a request without entries, its `prev_log_id`.
 fn end(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
@@ -157,7 +158,8 @@ mod tests {
     }
 
     /// An answer is held back while a later request is under way that ends at the same entry, and is replaced by the
-    /// answer to that request. Other answers are passed on at once, and no request is sent until they are processed.
+    /// answer to that request. Other answers are passed on at once, and no request is sent until openraft has processed
+    /// them.
     #[tokio::test]
     async fn an_answer_counts_for_its_own_request_only() {
         let (ask, asked) = mpsc::unbounded_channel();

@@ -1,7 +1,7 @@
 //! The calls between replicas, on the connections of [`crate::transport`].
 //!
-//! - Calling: [`network`] sends openraft's messages, with [`credit`] between the two for the log. [`ping`] collects the
-//!   peers' reports.
+//! - Calling: [`network`] sends openraft's messages, and [`credit`] matches the answers to appends with their requests.
+//!   [`ping`] collects the peers' reports.
 //! - Answering: `accept` (in the simulation `accept_modelled`) takes connections, and [`admission`] checks the peer.
 //!   [`control_server`] answers votes, heartbeats and pings; [`server`] answers the gRPC calls for the log, forwarded
 //!   requests and snapshots.

@@ -111,10 +111,10 @@ impl Client {
     }
 
     fn vote_request(&self, rpc: &VoteRequest<TypeConfig>) -> crate::base::peer::VoteRequest {
-        // Once this replica has applied any entry, the request says so, and a target with an empty log then refuses its
-        // vote: it may have lost entries that it had acknowledged. It would not be enough to look for the target's
-        // session (the registration of its process in the log), because it may have acknowledged entries before it had
-        // one.
+        // Once this replica has applied any entry, the request says so. A target with an empty log then refuses its
+        // vote, because the target may have lost entries that it had acknowledged. It would not be enough to look for
+        // the target's session (the registration of its process in the log), because the target may have acknowledged
+        // entries before it had a session.
         convert::vote_request_out(rpc, self.applied.mark().index > 0)
     }
 
@@ -145,7 +145,8 @@ impl Client {
     }
 }
 
-/// A peer has lost entries that it had acknowledged. To openraft it is unreachable until it has repaired itself.
+/// Returns the error for a peer that has lost entries that it had acknowledged. To openraft the peer is unreachable
+/// until it has repaired itself.
 fn lost_log(connection: &Connection) -> RPCError<TypeConfig> {
     connection.note_lost_log();
     Unreachable::from_string(format!("replica {} has lost its log", connection.id)).into()
@@ -247,7 +248,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 }
             });
 
-            // The stream needs no deadline: it fails with its connection, which is closed when no data arrives on it.
+            // The stream needs no deadline: it fails with its connection, and a connection is closed when no data
+            // arrives.
             let replies = client.append(requests).await.map_err(|status| self.status(&status))?.into_inner();
             let this = &*self;
 
@@ -285,7 +287,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
     async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
         let question = Body::PreVote(self.vote_request(&rpc));
         // Wait for openraft's full time limit (`hard_ttl`), because a late answer is still useful: if this replica has
-        // begun another pre-vote by then, openraft counts the answer for that one.
+        // begun another pre-vote by then, openraft counts the answer for the newer pre-vote.
         match self.control(question, RPCTypes::Vote, option.hard_ttl()).await? {
             Body::VoteReply(reply) => Ok(self.read_vote_reply(&rpc, reply)),
             _ => Err(unexpected()),

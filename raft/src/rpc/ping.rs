@@ -1,6 +1,6 @@
-//! [`Pinger`]: pings all peers once a second. That shows idle peers that this replica is alive, and collects their
-//! reports. With the reports it compares state hashes, and gives up a leadership if the other voters cannot connect to
-//! this replica.
+//! [`Pinger`]: pings all peers once a second. A ping shows an idle peer that this replica is alive, and the peer
+//! answers with a *report* on its own state. With the reports, the pinger compares state hashes, and gives up this
+//! replica's leadership if the other voters cannot connect to this replica.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -86,8 +86,8 @@ async fn ping(connection: Arc<Connection>) -> Option<PingReply> {
 }
 
 impl Pinger {
-    /// Hands leadership to a voter that reaches more of the others. `rounds_behind` counts the rounds in a row in which
-    /// there was such a voter.
+    /// Hands leadership to a voter that reaches more voters than this replica does. `rounds_behind` counts the rounds
+    /// of pings in a row in which there was such a voter.
     async fn check_reach(&self, rounds_behind: &mut u32) {
         let reach = Reach::new(&self.raft.metrics().borrow_watched(), &self.peers);
         self.peers.broken_links.record_round(&reach);
@@ -118,14 +118,15 @@ impl Pinger {
         let milestone = (reply.milestone_hash_high, reply.milestone_hash_low);
         hashes.report(peer, reply.milestone_index, milestone);
         // Hashes are normally compared at fixed log indexes, the milestones. Idle replicas stay at the same entry,
-        // which need not be a milestone, so they are compared there too.
+        // which need not be a milestone, so their hashes are compared at that entry too.
         if reply.applied_index == own.index {
             hashes.report(self.id, own.index, own.hash);
             hashes.report(peer, reply.applied_index, (reply.hash_high, reply.hash_low));
         }
     }
 
-    /// Raises an alarm if the hashes of replicas differ, and marks the own state as damaged if a majority has another.
+    /// Raises an alarm if the hashes of replicas differ, and marks the own state as damaged if a majority has another
+    /// hash.
     /// `known` has the alarms that are logged already.
     fn compare_hashes(&self, hashes: &HashConsensus, members: usize, known: &mut BTreeSet<String>) {
         for (index, hash) in self.applied.milestones() {

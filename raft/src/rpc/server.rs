@@ -46,7 +46,7 @@ use crate::transport::{Peers, convert};
 
 /// How long a forwarded batch waits for a newly elected leader to become ready.
 const GAIN_WAIT: Duration = Duration::from_millis(500);
-/// How often a forwarded batch that lacks outcomes checks whether they can still come.
+/// How often the call that forwarded a batch of writes checks whether the missing outcomes can still come.
 const OUTCOME_CHECK: Duration = Duration::from_millis(1_500);
 
 /// The parts of a replica that the peer service uses.
@@ -78,7 +78,8 @@ impl Service {
         self.admission.id.0
     }
 
-    /// Returns the peer's id if it is a member of the same control plane and means this replica, or why it is refused.
+    /// Returns the peer's id if the peer is a member of the same control plane and wants to reach this replica, or why
+    /// the peer is refused.
     pub(super) fn admit(&self, proven: Option<u64>, hello: &Hello) -> Result<u64, String> {
         let admitted = self.admission.check(proven, hello);
         match &admitted {
@@ -222,12 +223,12 @@ impl Data for Service {
                 return Err(Status::permission_denied("a replica registers only its own sessions"));
             }
             let open = RegisterSession { session: request.session, replica: from };
-            // A failure is ignored: the sender repeats this registration until it sees in its own log that its session,
-            // within which it numbers its requests, is registered.
+            // A failure is ignored: the sender repeats this registration until its own log shows the session as
+            // registered. A session is the id under which one process of a replica numbers its requests.
             let _ = self.proposer.command(command::Kind::RegisterSession(open));
         }
         if request.advance_time {
-            // The sender also repeats this request for a new time stamp in the log if it fails.
+            // A failure is ignored here too: the sender repeats its request for a new time stamp in the log.
             let _ = self.proposer.advance_time();
         }
 

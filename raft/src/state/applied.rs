@@ -1,4 +1,4 @@
-//! [`Applied`]: how far the state has been applied, shared between apply (the only writer) and all readers.
+//! [`Applied`]: how far the state has been applied, shared between the state machine (the only writer) and all readers.
 //!
 //! The *horizon* says what can be read: the newest revision, each cluster's oldest readable revision (its *floor*), and
 //! the deleted clusters.
@@ -27,7 +27,8 @@ use crate::state::recent::Recent;
 /// The number of milestones kept; on a busy control plane they cover the last seconds.
 const MILESTONES_KEPT: usize = 16;
 
-/// The position of the last applied entry, and the state's figures there. Published after the rows are written.
+/// The position of the last applied entry, and values that describe the state after that entry. Published after the
+/// entry's rows are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) index: u64,
@@ -53,11 +54,11 @@ pub(crate) struct Applied {
     /// Log index and hash at the last milestones; see [`MILESTONE`].
     milestones: Mutex<VecDeque<(u64, Hash)>>,
     /// Readers hold this lock shared; installing a snapshot holds it exclusively. The rows of the old state must not be
-    /// judged by the horizon of the new one, or the reverse.
+    /// read with the horizon of the new state, or the reverse.
     gate: RwLock<()>,
     recent: Recent,
     metering: Metering,
-    /// The wall time with which readers of the state compare the expiries that they find there.
+    /// The wall clock for readers that check whether something stored in the state has expired.
     pub(crate) wall_time: WallTime,
     pub(crate) statistics: Statistics,
 }

@@ -1,8 +1,9 @@
 //! Cluster time: the monotonic clock that every expiry counts by.
 //!
 //! The leader's monotonic clock drives cluster time, so a jump of a wall clock never expires anything. The leader's
-//! wall clock may pull it forward, but only slowly. The leader *stamps* each log entry with it. Every heartbeat carries
-//! it too, so that the next leader continues from there: the last log entry may be hours old.
+//! wall clock may pull cluster time forward, but only slowly. The leader *stamps* each log entry with cluster time.
+//! Every heartbeat carries cluster time too, so that the next leader continues from there: the last log entry may be
+//! hours old.
 
 use std::time::Duration;
 
@@ -124,8 +125,8 @@ impl Clock {
         if state.is_certain { millis(state.estimate(TypeConfig::now())) } else { 0 }
     }
 
-    /// Learns the time from a voter, which sends 0 if it does not know the time. A voter counts only when this replica
-    /// does not know the time itself: otherwise the fastest clock would prevail at every election.
+    /// Learns the time from a voter, which sends 0 if it does not know the time. The voter's time counts only when this
+    /// replica does not know the time itself: otherwise the fastest clock would prevail at every election.
     pub(crate) fn learn(&self, voter_ms: u64) {
         let mut state = self.state.lock();
         if !state.is_certain {
@@ -136,8 +137,8 @@ impl Clock {
     /// The best local estimate.
     ///
     /// Before the first stamp this is wall time, which is where the first stamp starts: a duration measured across that
-    /// stamp must not come out as fifty years. It is not stored, because the stamp comes from the leader's host, and a
-    /// local wall clock that is ahead must not push cluster time forward.
+    /// stamp must not come out as fifty years. This wall time is not stored, because the stamp comes from the leader's
+    /// host, and a local wall clock that is ahead must not push cluster time forward.
     pub(crate) fn now_ms(&self) -> u64 {
         let mut state = self.state.lock();
         if state.time.is_zero() {
@@ -167,7 +168,8 @@ impl Clock {
         let now = TypeConfig::now();
 
         if state.time.is_zero() {
-            // The first stamp of a new control plane starts at wall time, so that the two read alike.
+            // The first stamp of a new control plane starts at wall time, so that cluster time and wall time show
+            // similar values.
             state.time = Duration::from_millis(wall.max(1));
             state.at = now;
         }
@@ -189,7 +191,8 @@ mod tests {
         ClockState { time, at, latest_ms: 0, is_certain: false }
     }
 
-    /// A duration measured across the very first stamp is right; and when another host stamps first, its clock counts.
+    /// A duration measured across the very first stamp is right; and when another host stamps first, that host's clock
+    /// counts.
     #[test]
     fn the_first_stamp_does_not_jump() {
         let clock = Clock::new(0);
@@ -209,7 +212,7 @@ mod tests {
     }
 
     /// A hundred leaders die, each after 40 s without an entry. The next leader applies its own first entry, which has
-    /// no stamp and so shows the old one again, and still continues from the previous leader's time.
+    /// no stamp and so leaves the old stamp in place, and still continues from the previous leader's time.
     #[test]
     fn an_election_loses_nothing() {
         let began = TypeConfig::now();
@@ -277,8 +280,8 @@ mod tests {
         assert!(ahead < NETWORK_DELAY + HEARTBEAT, "{ahead:?}");
     }
 
-    /// A leader's wall clock that is ahead speeds cluster time up by a twentieth, even after a long time as follower;
-    /// one that is behind does not slow it down.
+    /// A leader's wall clock that is ahead speeds cluster time up by a twentieth, even after a long time as follower; a
+    /// wall clock that is behind does not slow cluster time down.
     #[test]
     fn wall_time_corrects_slowly() {
         let began = TypeConfig::now();

@@ -1,7 +1,7 @@
 //! Decides which history (the old versions of records) to remove: what is older than the configured time, the *window*,
 //! and, when all history together exceeds its size limit, the *budget*, the oldest part of clusters that hold more than
 //! their share of the budget. The result is a *floor* for each cluster, its oldest readable revision.
-//! [`crate::leader::housekeeping`] removes what is below it.
+//! [`crate::leader::housekeeping`] removes the history below each floor.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,9 +14,10 @@ use crate::base::duration::millis;
 
 /// How often the newest revision is recorded, and so the precision of the window.
 pub(crate) const SAMPLE_EVERY_MS: u64 = 5_000;
-/// The shortest window: no watch loses history younger than this, whatever is configured and however large it is.
+/// The shortest window: no watch loses history younger than this, whatever is configured and however large the history
+/// is.
 pub const WINDOW_MIN: Duration = Duration::from_secs(75);
-/// Estimated size of a version and its change besides key and value.
+/// Estimated bytes that a stored version and its entry in the list of changes take, besides key and value.
 const ROW_OVERHEAD_BYTES: u64 = 64;
 
 /// Bytes of history by cluster.
@@ -114,8 +115,8 @@ impl Window {
         }
     }
 
-    /// Removes the oldest history of clusters that hold more than their share, until they are down to it or the rest is
-    /// too young.
+    /// Removes the oldest history of clusters that hold more than their share, until they are down to that share or
+    /// their remaining history is younger than `WINDOW_MIN`.
     fn trim_to_budget(&mut self, now_ms: u64) -> BTreeMap<String, Revision> {
         let mut floors = BTreeMap::new();
         let total_bytes: u64 = self.samples.iter().flat_map(|sample| sample.written.values()).sum();

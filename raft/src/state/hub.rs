@@ -1,9 +1,9 @@
 //! The watch hub: every event of this replica, in order, shared by all watchers.
 //!
 //! One ring buffer holds the newest transactions, bounded by bytes. A watcher is a cursor into the ring, not a queue,
-//! so a slow watcher costs nothing; one that the ring has overtaken reads history from the state until it has caught
-//! up. Watchers are woken by prefix (cluster, resource, namespace or exact key), or by a *tag*, a value that the writer
-//! has attached to records of a resource. The watchers with the same filter share a *slot*. The hub knows keys,
+//! so a slow watcher costs nothing; a watcher that the ring has overtaken reads history from the state until it has
+//! caught up. Watchers are woken by prefix (cluster, resource, namespace or exact key), or by a *tag*, a value that the
+//! writer has attached to records of a resource. The watchers with the same filter share a *slot*. The hub knows keys,
 //! revisions and opaque tags, but no kinds.
 //!
 //! A *row* is one key with its value in the database that stores the state.
@@ -80,7 +80,7 @@ fn tags(event: &Event) -> impl Iterator<Item = &Bytes> {
 struct Slot {
     /// Last revision of the last matching transaction, or an upper bound of it.
     last_match: AtomicU64,
-    /// The last range without a match. Waiting watchers skip it, however much others have written meanwhile.
+    /// The last range without a match. Waiting watchers skip this range, however many other keys were written in it.
     latest: QuietRange,
     /// The oldest range without a match that reaches into the ring. Every match after its end is still in the ring.
     oldest: QuietRange,
@@ -127,7 +127,8 @@ impl Slot {
     }
 
     /// Records a matching transaction that ends at `end`. `floor` and `head` are the bounds of the ring before this
-    /// transaction, and others of the same apply, were added. Returns whether watchers have to be woken.
+    /// transaction, and the transactions that were applied together with it, were added. Returns whether watchers have
+    /// to be woken.
     fn note_match(&self, end: Revision, head: Revision, floor: Revision) -> bool {
         let last = self.last_match.swap(end.get(), Ordering::Relaxed);
         if last <= head.get() {
@@ -164,7 +165,8 @@ impl Ring {
         slots
     }
 
-    /// Adds the events of one apply, and evicts the oldest transactions beyond `bytes_max`. Returns the slots to wake.
+    /// Adds the events of one batch of applied log entries, and evicts the oldest transactions beyond `bytes_max`.
+    /// Returns the slots to wake.
     fn publish(
         &mut self,
         events: Vec<Arc<Event>>,
@@ -266,15 +268,15 @@ fn slot_keys(event: &Event) -> impl Iterator<Item = Bytes> + '_ {
 }
 
 impl Hub {
-    /// Creates a hub that starts at the applied state. An entry that is replayed after a restart is either before that
-    /// state or is published again.
+    /// Creates a hub that starts at the applied state. After a restart, each log entry is either contained in that
+    /// state already, or is applied again, which publishes its events again.
     pub(crate) fn new(applied: Arc<Applied>, bytes_max: usize) -> Self {
         let head = applied.horizon().revision;
         let ring = Ring { txns: VecDeque::new(), bytes: 0, floor: head, head, slots: HashMap::new(), stopped: false };
         Self { ring: Mutex::new(ring), bytes_max, applied }
     }
 
-    /// Adds the events of one apply, whose rows are already readable.
+    /// Adds the events of one batch of applied log entries, whose rows are already readable.
     pub(crate) fn publish(&self, events: Vec<Arc<Event>>, dropped: &[String], head: Revision) {
         let woken = self.ring.lock().publish(events, dropped, head, self.bytes_max);
         for slot in woken {
@@ -282,8 +284,8 @@ impl Hub {
         }
     }
 
-    /// Empties the ring after a snapshot has replaced the state. The events in between never arrived here, so every
-    /// watcher has to read history.
+    /// Empties the ring after a snapshot has replaced the state. The events between the old state and the snapshot
+    /// never arrived here, so every watcher has to read history.
     pub(crate) fn reset(&self, head: Revision) {
         let slots = {
             let mut ring = self.ring.lock();
@@ -405,14 +407,19 @@ impl EventStream {
         if quiet { self.position.max(ring.head) } else { self.position }
     }
 
-    /// The newest revision that this replica has published to any watch. Nothing that it answered earlier is newer.
+    /// The newest revision whose events this replica has made available to watches, whether they match this watch or
+    /// not.
+    ///
+    /// A replica makes the events of a write available before it reports the write's success to the client. So no write
+    /// that has succeeded through this replica has a newer revision. The exception is a replica that lags: it reports
+    /// the outcome that the leader sent without having applied the write.
     #[must_use]
     pub fn head(&self) -> Revision {
         self.hub.ring.lock().head
     }
 
-    /// Refuses a start before the oldest revision that compaction has left, even when the ring could still serve it:
-    /// clients rely on a watch from a compacted revision failing.
+    /// Refuses a start before the oldest revision that compaction has left, even when the ring still has the events
+    /// since that start: clients rely on a watch from a compacted revision failing.
     fn check_start(&mut self) -> Result<(), WatchError> {
         if self.start_checked {
             return Ok(());
@@ -494,7 +501,7 @@ impl EventStream {
 impl Drop for EventStream {
     fn drop(&mut self) {
         let mut ring = self.hub.ring.lock();
-        // Remove the slot with its last watcher. The count of the `Arc` cannot tell which is the last, because
+        // Remove the slot with its last watcher. The count of the `Arc` cannot tell which watcher is the last, because
         // `publish` holds references for a moment while it wakes watchers.
         if self.slot.watchers.fetch_sub(1, Ordering::Relaxed) == 1 {
             ring.slots.remove(&self.filter.slot_key());
@@ -574,7 +581,7 @@ mod tests {
         batch.events.iter().map(|event| event.revision.get()).collect()
     }
 
-    /// A watch of a resource that seldom changes does not lag because of changes to others, however many.
+    /// A watch of a resource that seldom changes does not lag because of changes to other resources, however many.
     #[tokio::test]
     async fn a_quiet_watch_does_not_lag() {
         let mut busy = TestHub::new();
@@ -586,7 +593,7 @@ mod tests {
             assert_eq!(revisions(&watch.next().await.expect("not lagging")), [first]);
         }
 
-        // The watcher may also read late: the matches since then are still in the ring.
+        // The watcher may also read late, after several matches, as long as these are still in the ring.
         busy.overflow();
         let first = busy.change("secrets");
         busy.change("configmaps");

@@ -20,7 +20,8 @@ const RESOURCE_PARTS: usize = 3;
 /// The most *spans* (ranges of revisions that contain writes) of one resource. If there are more, the oldest two are
 /// merged.
 pub(crate) const SPANS_MAX: usize = 16;
-/// A write that follows the last one of its resource by at most this many revisions extends its span.
+/// A write that follows the previous write of its resource by at most this many revisions extends the last span of that
+/// resource.
 const SPAN_GAP_MAX: u64 = 32;
 
 pub(crate) struct Recent {
@@ -71,7 +72,7 @@ impl Recent {
         Self { writes: RwLock::new(Writes { since: revision, spans: BTreeMap::new() }), records: RwLock::default() }
     }
 
-    /// Records the writes of one apply. Has to be called before a view can show them.
+    /// Records the writes of one batch of applied log entries. Has to be called before a reader can see these writes.
     pub(crate) fn note(&self, events: &[Arc<Event>]) {
         if events.is_empty() {
             return;
@@ -92,7 +93,8 @@ impl Recent {
         }
     }
 
-    /// Forgets everything, because the state was replaced by one at `revision` and the writes in between are unknown.
+    /// Forgets everything, because a snapshot at `revision` has replaced the state, and the writes between the old
+    /// state and the snapshot are unknown.
     pub(crate) fn reset(&self, revision: Revision) {
         *self.writes.write() = Writes { since: revision, spans: BTreeMap::new() };
         self.records.write().clear();

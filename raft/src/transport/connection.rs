@@ -94,7 +94,7 @@ pub(crate) struct Connection {
     snapshots: Channel,
     control_dials: Dials,
     data_dials: Dials,
-    /// When the peer's last message arrived, on a connection of either side.
+    /// When the peer's last message arrived, on a connection that either side has opened.
     last_received: Mutex<Option<Instant>>,
     /// The peer's last report.
     report: Mutex<Option<PeerReport>>,
@@ -113,7 +113,7 @@ pub(crate) struct PeerReport {
     pub(crate) term: u64,
     /// The last index that the peer has applied.
     pub(crate) applied_index: u64,
-    /// The description that the server on the peer has set, opaque to this crate.
+    /// The description that the peer has set with `Replica::describe`, opaque to this crate.
     pub(crate) about: Bytes,
     /// The duration of a typical recent sync of the peer's log, if there was one.
     pub(crate) sync: Option<Duration>,
@@ -254,8 +254,8 @@ impl Connection {
             self.has_lost_log.store(false, Ordering::Relaxed);
         }
 
-        // Index 0 usually means that the peer has no membership. But the first membership has that index too, and it
-        // excludes this replica if the peer has started alone.
+        // Index 0 usually means that the peer has no membership. But the first membership has that index too, and that
+        // membership excludes this replica if the peer has started alone.
         let has_membership = reply.membership_index > 0 || reply.is_only_member;
         let health = PeerHealth {
             is_out_of_service: reply.is_out_of_service,
@@ -317,7 +317,8 @@ impl Connection {
         if (term, index) > *known {
             *known = (term, index);
             // An acknowledgement shows that a peer that had lost its log is repaired. Under steady writes the peer's
-            // reports never show the repair, because it applies an entry only after it has acknowledged the next.
+            // reports never show the repair, because the peer applies an entry only after it has acknowledged the next
+            // entry.
             self.has_lost_log.store(false, Ordering::Relaxed);
         }
     }
@@ -399,7 +400,7 @@ pub(crate) fn describe_lost_log(id: u64) -> String {
 mod tests {
     use super::*;
 
-    /// A request carries the introduction of its connection; one without any matches no replica.
+    /// A request carries the introduction of its connection; a request without an introduction matches no replica.
     #[test]
     fn a_request_introduces_its_sender() {
         let hello = Hello { cluster: "here".into(), epoch: 5, from: 2, to: 1 };

@@ -1,5 +1,5 @@
 //! [`OtherEpochs`]: the peers that were refused because they are in another epoch. Each restore from a backup begins a
-//! new epoch, so only one side was restored.
+//! new epoch, so such a refusal means that only one of the two replicas was restored.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

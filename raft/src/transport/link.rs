@@ -1,4 +1,5 @@
-//! [`Link`]: the measured round trip and bandwidth between this replica and a peer, and whether data is moving to it.
+//! [`Link`]: the measured round trip and bandwidth between this replica and a peer, and whether data is moving to the
+//! peer.
 //!
 //! Only the receiver of a large message can distinguish a slow link from a dead one. So the receiver counts the bytes
 //! that arrive, and reports the count in its answers to pings.
@@ -14,7 +15,8 @@ use crate::base::types::TypeConfig;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
-/// A link is slow beyond these values, which are the supported 300 ms and 3 Mbit/s with a margin.
+/// A link is slow beyond these values. Quilt supports links between replicas with a round trip of up to 300 ms and at
+/// least 3 Mbit/s; these values add a margin to that.
 pub(crate) const SLOW_ROUND_TRIP: Duration = Duration::from_millis(400);
 pub(crate) const SLOW_BITS_PER_SECOND: u64 = 2_400_000;
 
@@ -79,7 +81,7 @@ impl Link {
         timeout.saturating_add(self.round_trip() * ROUND_TRIPS_PER_REQUEST)
     }
 
-    /// Counts bytes that have arrived on the peer's data connection.
+    /// Counts bytes that have arrived on the peer's *data connection*, which carries the log and forwarded writes.
     pub(crate) fn note_received(&self, bytes: usize, now: Instant) {
         let mut inbound = self.inbound.lock();
         let steps_before = inbound.bytes / STEP_BYTES;

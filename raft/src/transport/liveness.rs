@@ -13,7 +13,7 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 /// A member is alive if it has answered the leader within this time.
 pub(crate) const ALIVE_WITHIN: Duration = Duration::from_secs(2);
 
-/// A report counts for this long; every member sends one a second.
+/// A member's *report*, its answer to a ping, counts for this long; every member is pinged once a second.
 pub(crate) const REPORTS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The last log index that a member has stored; known on the leader only.
@@ -35,7 +35,7 @@ pub(crate) fn alive(metrics: &Metrics, peers: &Peers, id: u64) -> bool {
     id == metrics.id || answered() && peers.is_connected(id)
 }
 
-/// The voters that do not answer the heartbeats of this replica, or its pings if it does not lead.
+/// The voters that do not answer this replica's heartbeats, or this replica's pings if it does not lead.
 pub(crate) fn silent_voters(metrics: &Metrics, peers: &Peers) -> Vec<u64> {
     let answers = |id: u64| match metrics.state {
         ServerState::Leader => alive(metrics, peers, id),

@@ -1,5 +1,5 @@
 //! The connections between replicas, and what a replica knows about its peers. [`crate::rpc`] sends and answers Raft's
-//! messages on them.
+//! messages on these connections.
 //!
 //! - [`peers`]: all peers of this replica. [`connection`]: the three connections to one peer, and its last report.
 //! - [`control`]: the protocol of the connection for votes, heartbeats and pings.
@@ -51,7 +51,8 @@ pub(crate) use sockets as wire;
 pub use sockets::{Listener, PeerIdentity, peer_name, replica_of};
 pub(crate) use wire::{Tls, make_ready};
 
-/// A connection on which nothing arrives for this long is closed, and so is an attempt to open one.
+/// A connection on which nothing arrives for this long is closed. An attempt to open a connection is given up after the
+/// same time.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 /// What a replica needs to talk to its peers.

@@ -90,8 +90,8 @@ pub(crate) struct Peers {
     served: Mutex<Vec<u64>>,
     pub(crate) other_epochs: epochs::OtherEpochs,
     pub(crate) broken_links: BrokenLinks,
-    /// Describes how the committed entries of this replica contradict those of its peers. Once this is set, they
-    /// exchange only pings.
+    /// Describes how the committed entries of this replica contradict those of its peers. Once this is set, this
+    /// replica and its peers exchange only pings.
     pub(crate) conflict: OnceLock<String>,
 }
 
@@ -100,7 +100,7 @@ impl Peers {
         Self { dialer, ..Self::default() }
     }
 
-    /// Sets the current members, including this replica. Must be called on the replica's own runtime.
+    /// Sets the current members, including this replica. Must be called on the runtime of the replica's Raft thread.
     pub(crate) fn members(&self, members: impl Iterator<Item = (u64, String)>) {
         let members: BTreeMap<u64, String> = members.collect();
         self.connections.write().retain(|id, _| members.contains_key(id));
@@ -135,8 +135,8 @@ impl Peers {
         Some(self.ask_report(id).await?.feature_level)
     }
 
-    /// Like [`Self::feature_level`], for a replica that is not a member yet. Must be called on the replica's own
-    /// runtime.
+    /// Like [`Self::feature_level`], for a replica that is not a member yet. Must be called on the runtime of this
+    /// replica's Raft thread.
     pub(crate) async fn feature_level_at(&self, id: u64, address: &str) -> Option<u32> {
         let connection = self.dialer.as_ref()?.dial(id, address, self.link(id))?;
         Some(connection.ping(CONNECTION_WAIT).await?.feature_level)
@@ -192,7 +192,7 @@ impl Peers {
     }
 
     /// Records that the control connection that this peer had opened has closed. The peer will suspect that this
-    /// replica's process has ended, so its promise is cut to `shortest`.
+    /// replica's process has ended, so the peer's promise is cut to `shortest`.
     pub(crate) fn note_disconnected(&self, id: u64, shortest: Duration) {
         let mut served = self.served.lock();
         if let Some(at) = served.iter().position(|peer| *peer == id) {
@@ -205,15 +205,15 @@ impl Peers {
         }
     }
 
-    /// Whether the peer's process has ended: the control connections in both directions are closed, and its host refuses
-    /// a new one.
+    /// Whether the peer's process has ended: the control connections in both directions are closed, and the peer's host
+    /// refuses a new connection.
     pub(crate) fn has_ended(&self, id: u64) -> bool {
         self.get(id).is_ok_and(|connection| connection.is_refused()) && !self.served.lock().contains(&id)
     }
 
-    /// Opens the data connections to all connected peers ahead of an election. Followers have none to each other, and
-    /// this way the handshakes take place while the votes are written to disk. Must be called on the replica's own
-    /// runtime.
+    /// Opens the data connections to all connected peers ahead of an election. Followers have no data connections to
+    /// each other, and this way the handshakes take place while the votes are written to disk. Must be called on the
+    /// runtime of the replica's Raft thread.
     pub(crate) fn open_data_connections(&self) {
         self.all().iter().for_each(|connection| connection.open_data());
     }
@@ -224,7 +224,7 @@ impl Peers {
     }
 
     /// Whether a control connection between this replica and the peer is open, in either direction. A peer that repairs
-    /// its log accepts none, and does not count as running.
+    /// its log accepts no connections, and does not count as running.
     pub(crate) fn is_running(&self, id: u64) -> bool {
         let repairs = self.get(id).is_ok_and(|peer| peer.has_lost_log());
         self.is_connected(id) || !repairs && self.served.lock().contains(&id)

@@ -10,7 +10,7 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Promise {
     pub(crate) term: u64,
-    /// When the leader sent the heartbeat that this answers.
+    /// When the leader sent the heartbeat that the follower answered with this promise.
     pub(crate) sent: Instant,
     /// How long the promise holds, counted from `sent`. The follower counts from the arrival of the heartbeat, which is
     /// later, so the leader never counts on the promise for longer than the follower keeps it.

@@ -1,10 +1,10 @@
 //! [`Reach`]: which replicas can open connections to each other.
 //!
-//! Raft needs only the connections that the leader opens, but a follower serves its clients over connections that it
-//! opens itself. So a replica behind a firewall or with a new address can be elected and stay leader while its
-//! followers serve nothing. Such a leader hands over to a voter that reaches a majority in both directions, and starts
-//! elections last. If there is no such voter, it stays. A leader that does reach a majority hands over later, and only
-//! if more voters would serve then.
+//! Raft needs only the connections that the leader opens, but a follower serves its clients over connections that the
+//! follower opens itself. So a replica behind a firewall or with a new address can be elected and stay leader while its
+//! followers serve nothing. Such a leader hands over to a voter that reaches a majority in both directions, and lets
+//! the other voters start elections first. If there is no such voter, the leader stays. A leader that does reach a
+//! majority hands over later, and only if more voters would serve then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::transport::liveness::matched_index;
 /// that has just started is opened in less time.
 pub(crate) const ROUNDS_BROKEN: u32 = 4;
 
-/// A voter that reaches a majority. The greatest is the best leader.
+/// A voter that reaches a majority. The greatest `Candidate`, by the derived order, is the best leader.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
     has_good_disk: bool,
@@ -92,7 +92,7 @@ impl Reach {
         self.count_majority(|voter| self.reporting.contains(voter) && self.is_linked(*voter))
     }
 
-    /// The voter that should lead instead of this replica, if this one is known to lack a majority.
+    /// The voter that should lead instead of this replica, if this replica is known to lack a majority.
     pub(crate) fn successor(&self) -> Option<u64> {
         let best = self.best?;
         let lacks_majority = self.count_majority(|voter| self.is_linked(*voter)) == 0;
@@ -121,7 +121,8 @@ impl Reach {
     }
 }
 
-/// The links that stay broken, each with its number of rounds and its description.
+/// The links that stay broken, each with the number of rounds of pings for which it has been broken, and its
+/// description.
 #[derive(Default)]
 pub(crate) struct BrokenLinks(Mutex<BTreeMap<(u64, u64), (u32, String)>>);
 
@@ -154,7 +155,7 @@ mod tests {
     use super::*;
     use crate::base::types::Node;
 
-    /// The view of replica 1 of three, which has reports from both others.
+    /// The view of replica 1 of three, which has reports from both other replicas.
     fn reach(undialable: &[(u64, u64)], best: Option<(u64, u32)>) -> Reach {
         let all = BTreeSet::from([1, 2, 3]);
         let nodes: BTreeMap<_, _> = all.iter().map(|id| (*id, Node::new(format!("10.0.0.{id}:7443")))).collect();

@@ -3,8 +3,8 @@
 //! One thread runs Raft only: `RaftCore`, votes, heartbeats, the read index, and the log on its way to and from peers.
 //! Nothing slow may run there, or a busy replica looks like a dead one. All steps of a write run on that thread, so no
 //! step has to wake another thread. Heartbeats, 17 a second, stay there too, so an idle replica wakes no second thread.
-//! Snapshots are transferred on a thread of their own, a large apply runs on a blocking one, and the log writer has its
-//! own ([decision 14](../../../../docs/decisions)).
+//! Snapshots are transferred on a thread of their own, a large batch of entries is applied on a blocking thread, and
+//! the log is written by yet another thread ([decision 14](../../../../docs/decisions)).
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ impl Threads {
         self.caller.clone().unwrap_or_else(|| self.control())
     }
 
-    /// Waits until the threads have ended. Must not be called on one of them, or where blocking is forbidden.
+    /// Waits until the threads have ended. Must not be called on one of these threads, or where blocking is forbidden.
     pub(crate) fn end(mut self) {
         // Stop the snapshot thread before the Raft thread, so that no new snapshot transfer starts while Raft shuts
         // down.

@@ -1,5 +1,5 @@
-//! [`Admin`]: changes to the control plane itself. Any replica accepts them, the leader carries them out, and repeating
-//! one is safe.
+//! [`Admin`]: changes to the control plane itself. Any replica accepts such a change, the leader carries it out, and
+//! repeating a change is safe.
 //!
 //! A *row* is one key with its value in the database that stores the state.
 
@@ -47,7 +47,7 @@ pub struct Admin {
 
 impl Admin {
     /// Initializes a new control plane with these voters. Each of them may call this at the same time, with the same
-    /// voters: a replica that another one has already initialized keeps that state.
+    /// voters: a replica that has already been initialized by another voter's call stays as it is.
     ///
     /// # Errors
     /// This replica is not among the members, or it belongs to a control plane with different members.
@@ -105,7 +105,7 @@ impl Admin {
     /// Adds a replica as a learner: it receives the log and does not vote. It need not be running yet.
     ///
     /// # Errors
-    /// See [`AdminError`]; [`AdminError::Refused`] when it already is a member with another address.
+    /// See [`AdminError`]; [`AdminError::Refused`] when the replica already is a member with another address.
     pub async fn add_learner(&self, id: ReplicaId, address: String) -> Result<(), AdminError> {
         self.ask(Change::AddLearner(Member { id: id.0, address }), CHANGE_TIMEOUT).await.map(drop)
     }
@@ -125,7 +125,7 @@ impl Admin {
     /// Promotes a learner to voter once it has caught up with the current end of the log.
     ///
     /// # Errors
-    /// See [`AdminError`]; [`AdminError::Timeout`] when it has not caught up within `timeout`.
+    /// See [`AdminError`]; [`AdminError::Timeout`] when the learner has not caught up within `timeout`.
     pub async fn promote(&self, id: ReplicaId, timeout: Duration) -> Result<(), AdminError> {
         self.ask(Change::Promote(id.0), timeout).await.map(drop)
     }
@@ -146,13 +146,13 @@ impl Admin {
         self.ask(Change::Remove(id.0), CHANGE_TIMEOUT).await.map(drop)
     }
 
-    /// Transfers leadership to a voter. When none is named, the leader picks the best one: room on its disk, a disk
-    /// that is not slow, and the most complete log. Returns the new leader's id; it may have lost leadership again by
-    /// then.
+    /// Transfers leadership to a voter. When none is named, the leader picks the best voter: room on its disk, a disk
+    /// that is not slow, and the most complete log. Returns the new leader's id; that replica may have lost leadership
+    /// again by the time this returns.
     ///
     /// # Errors
     /// See [`AdminError`]; [`AdminError::FullDisk`] when the new leader's disk would have less room than the current
-    /// one's.
+    /// leader's.
     pub async fn transfer_leadership(&self, to: Option<ReplicaId>) -> Result<ReplicaId, AdminError> {
         self.transfer(to, FullDisk::Refused).await
     }
@@ -225,8 +225,8 @@ impl Admin {
         self.ask(Change::DropCluster(cluster.0), TIMEOUT).await.map(drop)
     }
 
-    /// Removes a cluster's history up to `floor` now, as housekeeping does with age. Works on the leader only. Reads at
-    /// older revisions and watches from them fail as compacted.
+    /// Removes a cluster's history up to the revision `floor` now, as the leader otherwise does once that history is
+    /// old. Works on the leader only. Reads at older revisions and watches from them fail as compacted.
     ///
     /// # Errors
     /// See [`AdminError`].
@@ -261,7 +261,8 @@ impl Admin {
         self.ask_about(change, FullDisk::Refused, timeout).await
     }
 
-    /// Asks the leader, and retries with the next one while leadership moves. Returns the id of the replica concerned.
+    /// Asks the leader, and retries with the next leader while leadership moves. Returns the id of the replica that the
+    /// change applies to.
     async fn ask_about(&self, change: Change, full: FullDisk, timeout: Duration) -> Result<u64, AdminError> {
         use openraft::Instant as _;
 

@@ -13,8 +13,9 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use self::throttled_log::{Throttle, ThrottledLog};
 use super::*;
 
-/// A follower knows that entries are committed before they are on its own disk. It must not acknowledge a snapshot of
-/// them until they are: after a crash it would lack entries that the leader counts as stored there.
+/// A follower knows that entries are committed before they are on its own disk. It must not acknowledge a snapshot that
+/// covers these entries until they are durable: after a crash the follower would lack entries that the leader counts as
+/// stored there.
 #[tokio::test]
 async fn a_snapshot_of_committed_entries_is_acknowledged_once_they_are_durable() {
     let leader = Alone::start(2).await;
@@ -44,7 +45,7 @@ async fn a_snapshot_of_committed_entries_is_acknowledged_once_they_are_durable()
 
     let mut installing = std::pin::pin!(raft.install_full_snapshot(vote, snapshot));
     assert!(installing.as_mut().now_or_never().is_none());
-    // Let openraft's main loop run a few times, so that it sees the snapshot: it takes snapshots from a separate
+    // Let openraft's main loop run a few times, so that it sees the snapshot: the loop receives snapshots on a separate
     // channel, one in each iteration.
     for _round in 0..3 {
         raft.with_raft_state(|_| ()).await.expect("runs");

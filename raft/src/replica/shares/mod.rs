@@ -1,5 +1,5 @@
-//! The *pools* of a replica, which are limited resources of which each tenant may use only a share, and the *holder*, a
-//! tenant or the operators, that a piece of work counts against.
+//! The *pools* of a replica: limited resources of which each tenant may use only a share. Each piece of work counts
+//! against a *holder*, which is a tenant or the operators.
 
 #[cfg(not(simulated))]
 pub(crate) mod runner_pools;

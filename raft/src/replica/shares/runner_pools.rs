@@ -22,8 +22,8 @@ pub const CONTROLLER_THREADS: PoolSpec = PoolSpec {
     beyond: "the tenant's clusters take turns",
 };
 
-/// This pool has no share for each tenant, because more checks at once would fill the CPUs after an election. A claim
-/// lasts for milliseconds.
+/// This pool sets no capacity aside for each tenant, because more checks at once would fill the CPUs after an election.
+/// A claim lasts for milliseconds.
 pub(crate) const CLUSTER_CHECKS: PoolSpec = PoolSpec {
     name: "cluster_checks",
     holds: "idle clusters that are being loaded after a start or an election",
@@ -71,9 +71,10 @@ impl RunnerPools {
 
         loop {
             let claim = self.threads.take(holder, 1).await;
-            // Yield while holding the claim, so that the claim counts while this task waits in the thread's queue.
-            // Otherwise, with a single thread, no task would ever find a claim taken, and the pool would limit nothing.
-            // Yielding also lets the runtime see timers and the tasks that other threads have woken.
+            // Yield while holding the claim, so that the claim counts while this task waits in tokio's queue of
+            // runnable tasks. Otherwise, with a single thread, no task would ever find a claim taken, and the pool
+            // would limit nothing. Yielding also lets the runtime see timers and the tasks that other threads have
+            // woken.
             host::yield_now().await;
             let polled = poll_fn(|context| Poll::Ready(self.run_step(|| work.as_mut().poll(context)))).await;
             if let Poll::Ready(output) = polled {
@@ -89,8 +90,8 @@ impl RunnerPools {
     /// Runs one poll. A tenant can make one reconcile take minutes, so the tasks of other tenants are moved to another
     /// thread meanwhile.
     ///
-    /// While there is only one tenant, the tasks are not moved, to save that cost. The runtime must therefore have one
-    /// thread more than a tenant can use, for the next tenant.
+    /// While there is only one tenant, the tasks are not moved, to save the cost of moving them. The runtime must
+    /// therefore have one thread more than a tenant can use, for the next tenant.
     fn run_step<T>(&self, step: impl FnOnce() -> T) -> T {
         let is_shared = self.has_several_tenants.load(Ordering::Relaxed);
         if is_shared && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
@@ -113,8 +114,8 @@ mod tests {
             Handle::current().spawn(async move { pools.share_threads(&Holder::tenant(tenant), work).await })
         };
 
-        // Three tenants each start a step that blocks; without `block_in_place` they would occupy all threads. When the
-        // first one starts, it is still the only tenant.
+        // Three tenants each start a step that blocks; without `block_in_place` these steps would occupy all threads.
+        // When the first step starts, its tenant is still the only one.
         let mut releases = Vec::new();
         let mut rude = Vec::new();
         for tenant in ["first", "second", "third"] {

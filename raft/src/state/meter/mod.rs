@@ -1,8 +1,8 @@
 //! [`Meter`]: lets the API count what each tenant stores, and refuse writes on the leader.
 //!
-//! A meter learns of every stored version of a record. Apply reports the new versions. A scan reports the versions that
-//! exist at a start or come with a snapshot. The scan takes turns with apply, a page at a time, so nothing waits for
-//! its end.
+//! A meter learns of every stored version of a record. *Apply*, the task that applies committed log entries, reports
+//! the new versions. A *scan* of the state reports the versions that exist at a start or come with a snapshot. The scan
+//! takes turns with apply, a page at a time, so nothing waits for the end of the scan.
 //!
 //! A *row* is one key with its value in the database that stores the state.
 
@@ -28,13 +28,14 @@ const PAGE_BYTES: usize = 256 << 10;
 /// leadership that accepted the transaction has ended.
 pub type Reservation = Box<dyn Send>;
 
-/// Counts the stored versions and admits writes. Apply and the proposer call its methods, so they must not block.
+/// Counts the stored versions and admits writes. Its methods are called while entries are applied and while the leader
+/// queues writes, so they must not block.
 pub trait Meter: Any + Send + Sync {
     /// Forgets all counts, because a snapshot has replaced the state.
     fn reset(&self);
 
-    /// Counts a version that the scan has found. Unless it is the latest one, it is history since the revision
-    /// `replaced_at`.
+    /// Counts a version that the scan has found. Unless it is the latest version of its key, it is history since the
+    /// revision `replaced_at`.
     fn count(&self, key: &Key, record: &Record, replaced_at: Option<Revision>);
 
     /// Reports that the scan has ended.
@@ -142,7 +143,7 @@ impl Changing<'_> {
                 }
                 // Drop these clusters from the meter too. A replica that catches up may apply `DropCluster` and
                 // `ForgetClusters` in one batch; the cluster is then no longer in `horizon.dropped`, and the arm above
-                // has skipped it.
+                // has skipped the cluster.
                 Some(command::Kind::ForgetClusters(swept)) => {
                     swept.clusters.iter().for_each(|cluster| meter.drop_cluster(cluster));
                 }
@@ -211,8 +212,8 @@ fn count_page(
             && let (Ok(key), Ok(record)) = (Key::from_bytes(Bytes::copy_from_slice(key)), Record::decode(value))
             && !horizon.dropped.contains(key.cluster())
         {
-            // The versions of a key are stored newest first, so if the previous row has the same key, it is the version
-            // that replaced this one.
+            // The versions of a key are stored newest first, so if the previous row has the same key, that row is the
+            // version that replaced this one.
             let newer = row::split_version(last).filter(|(of, _)| *of == &**key.bytes());
             meter.count(&key, &record, newer.map(|(_, revision)| revision));
         }

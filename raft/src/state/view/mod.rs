@@ -41,8 +41,8 @@ pub enum Consistency {
     AtLeast(Revision),
 }
 
-/// The state at one revision. Cheap to clone. It stays the same whatever is written meanwhile, until compaction has
-/// passed it.
+/// The state at one revision. Cheap to clone. A view stays the same whatever is written meanwhile, until compaction has
+/// passed its revision.
 #[derive(Clone)]
 pub struct View {
     applied: Arc<Applied>,
@@ -80,7 +80,7 @@ fn scan_with_pending(
     let mut after = after.cloned();
     loop {
         let page = committed(after.as_ref())?;
-        // Pending records after the last committed one belong to the next page, unless there is none.
+        // Pending records after the page's last committed record belong to the next page, unless there is no next page.
         let last = if page.more { page.records.last().map(|(key, _)| key.clone()) } else { None };
 
         let mut records: BTreeMap<Key, Record> = page.records.into_iter().collect();
@@ -128,7 +128,8 @@ impl View {
     }
 
     /// The state at a revision, the same on every replica and at any time: keys that expire are included until the
-    /// revision that deletes them. Do not use it to decide whether a token is still valid.
+    /// revision that deletes them. So do not use such a view to decide whether a stored credential, such as a token, is
+    /// still valid.
     ///
     /// # Errors
     /// [`ReadError::Ahead`] when this replica has not reached the revision. A revision before a cluster's floor fails
@@ -296,7 +297,8 @@ impl View {
         Ok(self.read(cluster, after, |view| view.history(cluster, after, limit))?.0)
     }
 
-    /// The last committed change of `key` up to this view, if the history still has it. It may be a deletion.
+    /// The last committed change of `key` up to this view, if the history still has that change. The change may be a
+    /// deletion.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -318,7 +320,8 @@ impl View {
         self.read(prefix.cluster_part(), after, |view| view.changed_keys(prefix, after, limit))
     }
 
-    /// All keys under `prefix`, a resource or a part of one, that changed after revision `after` up to this view.
+    /// All keys under `prefix`, which names a resource or a part of one, that changed after revision `after` up to this
+    /// view.
     /// Only the parts of the history in which the resource was written are read. `None` if these parts have more than
     /// about `limit` changes of the cluster.
     ///
@@ -375,7 +378,8 @@ impl View {
         self.read(cluster, self.revision, |view| view.floor_time_ms(cluster))
     }
 
-    /// Reads, then checks that compaction has not passed `oldest` meanwhile: it may have removed rows during the read.
+    /// Reads, then checks that compaction has not passed `oldest` meanwhile: compaction may have removed rows during
+    /// the read.
     fn read<T>(
         &self,
         cluster: &str,
@@ -392,8 +396,9 @@ impl View {
         if now.dropped.contains(cluster) {
             return Err(ReadError::Dropped);
         }
-        // Once all rows of a deleted cluster are removed, it has no floor and is no longer in `dropped`. Look for the
-        // row that records the removal, so that the cluster does not seem empty at a revision at which it had objects.
+        // Once all rows of a deleted cluster are removed, the cluster has no floor and is no longer in `dropped`. Look
+        // for the row that records the removal, so that the cluster does not seem empty at a revision at which it had
+        // objects.
         if oldest < now.forgotten_upto && !now.floors.contains_key(cluster) {
             let swept = store.get(Family::Meta, &row::swept(cluster)).map_err(|error| translate(error.into()))?;
             if swept.is_some() {

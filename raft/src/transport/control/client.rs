@@ -1,5 +1,5 @@
-//! The client side of a control connection, which carries votes, heartbeats and pings between two replicas. It connects
-//! at once, reconnects whenever the connection is lost, and is shared by all callers.
+//! The client side of a control connection, which carries votes, heartbeats and pings between two replicas. The client
+//! connects at once, reconnects whenever the connection is lost, and is shared by all callers.
 
 use std::collections::HashMap;
 use std::io;
@@ -28,8 +28,8 @@ use crate::transport::wire::{self, PeerStream, Tls};
 /// second.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// The first pause after a connection was lost, while it is not known whether the peer's process has ended. It is short
-/// because the listener of an ending process may close only a moment after its connections.
+/// The first pause after a connection was lost, while it is not known whether the peer's process has ended. The pause
+/// is short because the listener of an ending process may close only a moment after that process's connections.
 const RETRY_UNDECIDED: Duration = Duration::from_millis(1);
 /// Maximum number of requests queued for sending.
 const OUTGOING_MAX: usize = 256;
@@ -56,7 +56,7 @@ pub(crate) struct Dial {
     pub(crate) hello: Hello,
     pub(crate) tls: Arc<Tls>,
     pub(crate) dials: Dials,
-    /// Receives the peer's id when it closes or resets an open connection.
+    /// Receives the peer's id when the peer closes or resets an open connection.
     pub(crate) resets: mpsc::UnboundedSender<u64>,
 }
 
@@ -115,8 +115,8 @@ impl Client {
         let _ = self.session.clone().wait_for(Option::is_some).await;
     }
 
-    /// Sends a request and awaits the answer; if there is no connection, awaits that first. Dropping the future cancels
-    /// the request.
+    /// Sends a request and awaits the answer; if there is no connection, awaits a connection first. Dropping the future
+    /// cancels the request.
     pub(crate) async fn call(&self, body: Body) -> Result<Body, CallError> {
         let mut sessions = self.session.clone();
         let session = sessions.wait_for(Option::is_some).await.map_err(|_| CallError::NotConnected)?.clone();

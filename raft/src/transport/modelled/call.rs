@@ -1,5 +1,5 @@
 //! gRPC calls over the modelled network, in the place of tonic's channel and server over HTTP/2. Messages, frames and
-//! trailers are tonic's; this only transfers them.
+//! trailers are tonic's; this module only transfers them.
 
 use std::pin::Pin;
 use std::sync::Arc;

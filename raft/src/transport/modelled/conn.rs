@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::net::Net;
 use crate::base::host::modelled::{Host, Sleep, now_ns, sleep};
 
-/// The product's keep-alives close a silent connection after this time.
+/// A silent connection is closed after this time, as the keep-alives of the real transport would close it.
 const SILENCE_MAX_NS: u64 = 4_000_000_000;
 
 /// A larger write arrives in pieces.

@@ -29,8 +29,9 @@ pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// How long the keep-alive ping of a data connection may wait behind data. It can be this long because the dialling
 /// side has a timer of its own, which closes a silent connection much sooner.
 pub(crate) const DATA_PING_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long the keep-alive ping of a snapshot connection may wait. A full window passes in this time at the supported
-/// bandwidth, and an interrupted snapshot continues where it stopped.
+/// How long the keep-alive ping of a snapshot connection may wait behind data. That data is at most
+/// `STREAM_WINDOW_BYTES`, which passes in this time even at 3 Mbit/s, the lowest bandwidth that is supported between
+/// replicas. If the ping does time out, the interrupted snapshot continues where it stopped.
 pub(crate) const SNAPSHOT_PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// HTTP/2 windows that are large enough for one big entry without window updates.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;

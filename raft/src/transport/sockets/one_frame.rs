@@ -1,7 +1,7 @@
 //! Ends the gRPC request for a batch of forwarded writes in the same HTTP/2 frame that carries the batch.
 //!
 //! tonic ends every request with an empty frame of its own. After a message of 256 bytes or more, that frame takes
-//! another write to the socket, and the leader does not begin before it has read it.
+//! another write to the socket, and the leader does not begin to process the request before it has read that frame.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

@@ -1,7 +1,7 @@
 //! [`Purpose`]: what a connection is used for.
 
-/// What a connection is used for. The client sends it in one byte before TLS. It only selects the runtime that serves
-/// the connection: TLS authenticates the peer and confirms the protocol.
+/// What a connection is used for. The client sends the purpose in one byte before TLS. That byte only selects the
+/// runtime that serves the connection: TLS authenticates the peer and confirms the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// Votes, heartbeats, read index: small frames.
@@ -12,7 +12,7 @@ pub(crate) enum Purpose {
 }
 
 impl Purpose {
-    /// The byte on the wire. No TLS record starts with one of them.
+    /// The byte on the wire. No TLS record starts with any of these bytes.
     pub(crate) const fn byte(self) -> u8 {
         match self {
             Self::Control => b'C',

@@ -31,8 +31,8 @@ pub(crate) struct PeerStream {
     silence: Option<SilenceTimer>,
 }
 
-/// Expires when nothing arrives at either end of a connection. The timeout of HTTP/2's keep-alive cannot detect that,
-/// because its ping waits behind a large message.
+/// Expires when nothing arrives at either end of a connection. The timeout of HTTP/2's keep-alive cannot detect such
+/// silence, because the keep-alive's ping waits behind a large message.
 struct SilenceTimer {
     link: Arc<Link>,
     read_at: Instant,

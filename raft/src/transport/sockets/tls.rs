@@ -1,7 +1,8 @@
 //! Peer identity: mutual TLS with certificates that name a replica.
 //!
 //! A replica's certificate has the DNS name `replica-<id>`. The client requires exactly that name, and the server reads
-//! the client's id from its certificate. So each side is sure of the other's identity, whatever answers at an address.
+//! the client's id from the client's certificate. So each side is sure of the other's identity, whatever answers at an
+//! address.
 
 use std::sync::Arc;
 
@@ -43,7 +44,7 @@ impl std::fmt::Debug for PeerIdentity {
 const DATA: &[u8] = b"h2";
 pub(crate) const CONTROL: &[u8] = b"quilt-control/1";
 
-/// The identity in use; new connections take the latest.
+/// The identity in use. It can be replaced, and new connections use the latest identity.
 pub(crate) struct Tls {
     current: RwLock<Configs>,
 }

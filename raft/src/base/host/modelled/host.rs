@@ -1,5 +1,5 @@
-//! [`Host`]: a simulated machine that runs one replica. Its tasks end together when it is killed, stop while it is
-//! paused, and read its clocks.
+//! [`Host`]: a simulated machine that runs one replica. The host's tasks end together when the host is killed, do not
+//! run while it is paused, and read the host's own clocks.
 
 use std::any::Any;
 use std::cell::RefCell;

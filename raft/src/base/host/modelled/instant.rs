@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::executor::now_ns;
 use super::host::Host;
 
-/// Clocks start a day after zero, so that a lease can be subtracted from the first instant.
+/// Clocks start a day after zero, so that a duration, such as a leader's lease, can be subtracted from the first
+/// instant.
 const HEAD_START_NS: u64 = 86_400 * 1_000_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -18,7 +18,7 @@ pub(crate) use runtime::{Runtime, blocking};
 pub use world::{World, yield_now};
 pub(crate) use world::{panicked, random_u64, waited_for_cpu, wall_ms};
 
-/// Stands in for a replica's threads: here they are the tasks of its host, and end with it.
+/// Stands in for a replica's threads: here they are the tasks of the replica's host, and end when that host is killed.
 pub(crate) struct Threads {
     host: Host,
 }

@@ -54,7 +54,8 @@ fn true_span(local: Duration) -> Duration {
 #[error("deadline has elapsed")]
 pub(crate) struct Elapsed;
 
-/// A future with a deadline. If both are ready, the future wins.
+/// A future with a deadline. If the future is ready and the deadline has passed as well, the future's output is
+/// returned.
 pub(crate) struct Timeout<F>(Pin<Box<F>>, Sleep);
 
 impl<F: Future> Future for Timeout<F> {

@@ -91,7 +91,8 @@ pub(crate) fn wall_ms() -> u64 {
     true_ms.saturating_add_signed(offset)
 }
 
-/// Always zero, because a modelled log writer has a CPU of its own.
+/// How long the calling thread has waited for a CPU. Always zero: only the thread that writes the Raft log asks, and
+/// the simulation gives that thread a CPU of its own.
 pub(crate) const fn waited_for_cpu() -> Duration {
     Duration::ZERO
 }
