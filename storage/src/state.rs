@@ -137,7 +137,8 @@ impl RocksStore {
     }
 }
 
-/// Rows to step over before seeking. The target is mostly a few versions ahead, and a step costs far less than a seek.
+/// How many rows `advance` steps over before it seeks. The state has one row for each version of a key, and a scan
+/// mostly skips only a few versions of one key. A step costs far less than a seek.
 const STEPS_MAX: usize = 8;
 
 /// Moves a cursor forward to the first row at or after `key`.
