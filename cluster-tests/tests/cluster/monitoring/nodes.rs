@@ -9,9 +9,10 @@ use cluster_tests::process::Process;
 use cluster_tests::wait::LIMIT;
 use serde_json::{Value, json};
 
-use super::{REFERENCE, find_all, prometheus, read_page, wait_for_lines};
+use super::{find_all, prometheus, read_page, wait_for_lines};
 
 const NODE: &str = "/api/v1/nodes/a";
+const REFERENCE: &str = "docs/reference/node-metrics.md";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nodes, kubectl"]
