@@ -49,13 +49,15 @@ const QUIET: (u64, u64) = (6, 3);
 /// Virtual seconds under faults at `Pace::Busy`.
 const SECONDS: u64 = 60;
 
-/// The nightly tests together simulate at least a day.
-#[test]
-fn a_day_is_simulated() {
-    let all = [(Pace::Busy, BUSY), (Pace::Usual, USUAL), (Pace::Quiet, QUIET)];
-    let seconds: u64 = all.iter().map(|(pace, (tests, worlds))| tests * worlds * SECONDS * pace.stretch()).sum();
-    assert!(seconds >= 86_400, "{seconds} s are no day");
+/// Returns the virtual seconds under faults of all worlds of a pace.
+const fn total_seconds(pace: Pace, (tests, worlds): (u64, u64)) -> u64 {
+    tests * worlds * SECONDS * pace.stretch()
 }
+
+const _: () = assert!(
+    total_seconds(Pace::Busy, BUSY) + total_seconds(Pace::Usual, USUAL) + total_seconds(Pace::Quiet, QUIET) >= 86_400,
+    "the nightly tests together must simulate a day"
+);
 
 /// Runs a fixed set of seeds: faults under load, then healing and recovery.
 fn worlds_hold(pace: Pace, part: u64, counts: (u64, u64)) {
@@ -66,6 +68,9 @@ fn worlds_hold(pace: Pace, part: u64, counts: (u64, u64)) {
     let first = 100 + 100 * part;
     let report = run(first..first + worlds, &options, |_| {});
     assert!(report.failed.is_empty(), "{report}\n{:#?}", report.failed);
+
+    let planned = Duration::from_secs(total_seconds(pace, (1, worlds)));
+    assert!(report.all().simulated >= planned, "less than {planned:?} was simulated: {report}");
 
     let tally = report.all().tally;
     let least = tally.applied.min(tally.reads).min(tally.events).min(tally.faults).min(tally.elections);
