@@ -224,6 +224,11 @@ impl Disk {
         !state.is_full && !state.sync_model.fail_next && state.sync_model.sync_us == sync_us
     }
 
+    /// Whether every sync takes longer than `limit`.
+    pub(crate) fn is_slower_than(&self, limit: Duration) -> bool {
+        Duration::from_micros(self.state.lock().sync_model.sync_us.0) > limit
+    }
+
     /// Copies the disk as a VM snapshot does.
     pub(crate) fn copy(&self) -> DiskState {
         self.state.lock().clone()

@@ -32,6 +32,8 @@ mod pace;
 mod plan;
 mod probe;
 pub mod seeds;
+#[cfg(test)]
+mod slow_disk_tests;
 mod snapshot;
 mod tally;
 mod trace;

@@ -102,6 +102,8 @@ impl Node {
                 peers: sim.nodes().iter().map(|peer| (ReplicaId(peer.id), peer.address.clone())).collect(),
                 log_keep_bytes: plan.log_keep_bytes,
                 event_ring_bytes: plan.event_ring_bytes,
+                timing: plan.timing,
+                disk_stalled: plan.disk_stalled,
                 history_window: Duration::from_secs(75),
                 ..Options::new(ReplicaId(node.id), "simulated")
             };
@@ -123,7 +125,8 @@ impl Node {
             };
 
             sim.checker.note(&format!("stopped {}: {why}", node.id));
-            if !why.contains("modelled disk") && !node.disk.was_reverted() {
+            let has_stalled = why.contains("has stalled") && node.disk.is_slower_than(plan.disk_stalled);
+            if !why.contains("modelled disk") && !has_stalled && !node.disk.was_reverted() {
                 sim.checker.fail("a replica stops only when its disk fails", format!("replica {}: {why}", node.id));
             }
             if let Some(up) = node.up.lock().as_mut().filter(|up| up.host == here) {

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
+use quilt_proto::ReplicaId;
 use quilt_raft_simulated::model::Weather;
+use quilt_raft_simulated::{Options, Timing};
 use quilt_test_support::Rng;
 
 use crate::pace::Pace;
@@ -38,6 +40,9 @@ pub struct Plan {
     pub log_keep_bytes: u64,
     /// Events kept in memory for watches.
     pub event_ring_bytes: usize,
+    pub timing: Timing,
+    /// A replica stops when nothing has become durable on its disk for this long.
+    pub disk_stalled: Duration,
 }
 
 impl Plan {
@@ -59,6 +64,7 @@ impl Plan {
             resets_ppm: if rng.percent(50) { 200 } else { 0 },
         };
         let sync_us = if rng.percent(30) { (1_000, 20_000) } else { (50, 2_000) };
+        let defaults = Options::new(ReplicaId(1), "");
 
         Self {
             pace,
@@ -77,6 +83,8 @@ impl Plan {
             drift_ppm_max: if rng.percent(30) { 100_000 } else { 200 },
             log_keep_bytes: rng.between(4 << 10, 64 << 10),
             event_ring_bytes: usize::try_from(rng.between(4 << 10, 256 << 10)).unwrap_or(1 << 16),
+            timing: defaults.timing,
+            disk_stalled: defaults.disk_stalled,
         }
     }
 
