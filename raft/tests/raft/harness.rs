@@ -105,9 +105,9 @@ impl Cluster {
         Self::uninitialized(size, timing).await.initialized().await
     }
 
-    /// Like [`Self::start_with`], with a limit after which a disk counts as stalled.
-    pub(crate) async fn start_with_stalls(size: u64, timing: Timing, stalled: Duration) -> Self {
-        Self::with(size, timing, stalled).await.initialized().await
+    /// Sets when a disk counts as stalled, for the replicas that start from now on.
+    pub(crate) fn limit_stalls(&mut self, stalled: Duration) {
+        self.stalled = stalled;
     }
 
     async fn initialized(self) -> Self {
@@ -130,10 +130,7 @@ impl Cluster {
 
     /// Starts replicas without data.
     pub(crate) async fn uninitialized(size: u64, timing: Timing) -> Self {
-        Self::with(size, timing, Options::new(ReplicaId(1), "").disk_stalled).await
-    }
-
-    async fn with(size: u64, timing: Timing, stalled: Duration) -> Self {
+        let stalled = Options::new(ReplicaId(1), "").disk_stalled;
         let mut cluster = Self { authority: Authority::new(), timing, stalled, nodes: BTreeMap::new() };
         for _ in 0..size {
             cluster.add().await;

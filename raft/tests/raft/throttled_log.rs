@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -59,10 +59,9 @@ impl Throttle {
 
     /// Waits for the configured delay, or until it is lowered.
     fn wait(&self) {
-        let mut waited = 0;
-        while waited < self.delay_ms.load(Ordering::Relaxed) {
+        let begun = Instant::now();
+        while begun.elapsed() < Duration::from_millis(self.delay_ms.load(Ordering::Relaxed)) {
             std::thread::sleep(Duration::from_millis(1));
-            waited += 1;
         }
     }
 }
