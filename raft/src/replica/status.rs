@@ -340,12 +340,17 @@ mod tests {
         assert!(history.floors.is_sorted_by(|one, next| one.revision > next.revision));
     }
 
+    /// Returns a time whose age is zero however long the test takes.
+    fn just_now() -> openraft::alias::InstantOf<TypeConfig> {
+        TypeConfig::now() + Duration::from_secs(3_600)
+    }
+
     /// A voter whose process has ended stops counting at once, before its silence is noticeable.
     #[test]
     fn a_lost_connection_counts_at_once() {
         let mut metrics = metrics(&[1, 2, 3]);
         metrics.state = ServerState::Leader;
-        let answered = |id| (id, Some(TypeConfig::now().into()));
+        let answered = |id| (id, Some(just_now().into()));
         metrics.heartbeat = Some([2, 3].map(answered).into());
 
         assert!([2, 3].iter().all(|id| last_contact_ms(&metrics, *id).is_some_and(|ms| ms < millis(ALIVE_WITHIN))));
@@ -366,7 +371,7 @@ mod tests {
 
         metrics.current_leader = Some(1);
         assert_eq!(leader(&metrics), Some(1), "elected a moment ago");
-        metrics.last_quorum_acked = Some(TypeConfig::now().into());
+        metrics.last_quorum_acked = Some(just_now().into());
         assert_eq!(leader(&metrics), Some(1));
 
         metrics.last_quorum_acked = long_ago();

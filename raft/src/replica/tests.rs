@@ -56,7 +56,7 @@ async fn an_expired_request_is_never_applied() {
     let past = inner.clock.now_ms() - 1;
     let answer = inner
         .requests
-        .begin(session, AdmittedTxn { txn, ..AdmittedTxn::default() }, past, Duration::from_secs(5), None, None)
+        .begin(session, AdmittedTxn { txn, ..AdmittedTxn::default() }, past, leaks::DEADLINE, None, None)
         .expect("accepted");
     let answer = answer.await.expect("answered");
 

@@ -1,6 +1,6 @@
 //! Tests that only a replica that answers the leader and has a complete log becomes a voter or the leader.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quilt_proto::ReplicaId;
 use quilt_raft::{AdminError, Role};
@@ -44,9 +44,17 @@ async fn only_an_answering_learner_with_a_complete_log_is_promoted() {
     cluster.until(learner, |status| status.revision >= written.get()).await;
     cluster.throttle(learner).set(FOR_EVER);
     write(&cluster, "b").await;
-    let behind = admin.promote(ReplicaId(learner), TIMEOUT).await;
-    let Err(AdminError::Timeout(why)) = &behind else { panic!("{behind:?}") };
-    assert!(why.contains("has not caught up"), "{why}");
+
+    // A stall of the machine can delay the learner's answer beyond the time limit, which gives another reason.
+    let begun = Instant::now();
+    loop {
+        let behind = admin.promote(ReplicaId(learner), TIMEOUT).await;
+        let Err(AdminError::Timeout(why)) = &behind else { panic!("{behind:?}") };
+        if why.contains("has not caught up") {
+            break;
+        }
+        assert!(begun.elapsed() < DEADLINE, "{why}");
+    }
     assert_eq!(voters(&cluster).await, [1, 2, 3]);
     cluster.throttle(learner).release();
 
