@@ -1,13 +1,10 @@
 //! Tests of SPDY: frames as real clients send and read them, byte for byte, and whole connections over a pipe.
 
-use std::time::Duration;
-
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::FutureExt;
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::{oneshot, watch};
-use tokio::time::timeout;
 use zlib_rs::{Deflate, DeflateFlush};
 
 use super::connection::Connection;
@@ -293,6 +290,20 @@ impl Client {
     }
 }
 
+/// Runs `work` and all other tasks for many more turns than `work` needs. Returns `None` if it is still blocked then.
+/// Turns are counted instead of time, so the runtime must have a single thread.
+async fn finish_unless_blocked<T>(work: impl Future<Output = T>) -> Option<T> {
+    let mut work = std::pin::pin!(work);
+    for _ in 0..1_000 {
+        if let Some(output) = work.as_mut().now_or_never() {
+            return Some(output);
+        }
+        tokio::task::yield_now().await;
+    }
+
+    None
+}
+
 /// Data goes both ways, and each side ends its own direction.
 #[tokio::test]
 async fn a_stream_carries_data_both_ways() {
@@ -313,8 +324,8 @@ async fn a_stream_carries_data_both_ways() {
     client.expect(Sent::Data { stream: 1, data: "pong".into(), fin: false }, true).await;
     client.expect(Sent::Data { stream: 1, data: Bytes::new(), fin: true }, true).await;
 
-    let still_there = timeout(Duration::from_millis(20), stream.gone.wait()).await;
-    assert!(still_there.is_err(), "only the client's direction has ended");
+    let gone = finish_unless_blocked(stream.gone.wait()).await;
+    assert!(gone.is_none(), "only the client's direction has ended");
     drop(client);
     stream.gone.wait().await;
     assert!(connection.next().await.is_none());
@@ -352,7 +363,7 @@ async fn unread_data_is_bounded() {
 
     let frame = data(1, &[7; 16 * 1024], false);
     let mut sent = 0;
-    while timeout(Duration::from_millis(200), client.pipe.write_all(&frame)).await.is_ok() {
+    while finish_unless_blocked(client.pipe.write_all(&frame)).await.is_some() {
         sent += frame.len();
         assert!(sent < 2 * 1024 * 1024, "no limit");
     }
