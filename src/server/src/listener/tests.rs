@@ -11,6 +11,7 @@ use quilt_shares::Holder;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::*;
 
@@ -23,9 +24,27 @@ struct Fixture {
     stop: watch::Sender<bool>,
 }
 
+/// The deadline in the tests that wait for one to pass.
+const SHORT: Duration = Duration::from_millis(50);
+
 fn limits() -> ConnectionLimits {
-    let short = Duration::from_millis(50);
-    ConnectionLimits { connections: 100, unused: 100, handshake: short, header: short, idle: short }
+    ConnectionLimits { connections: 100, unused: 100, handshake: SHORT, header: SHORT, idle: SHORT }
+}
+
+/// Runs a step that has to end before a deadline of the server. A step that fails is repeated only if the clock shows
+/// that it has missed the deadline, as after a stall of the machine.
+async fn repeat_if_late<T>(deadline: Duration, step: impl AsyncFn() -> Result<T, String>) -> T {
+    let first_begun = Instant::now();
+    loop {
+        let begun = Instant::now();
+        let error = match step().await {
+            Ok(output) => return output,
+            Err(error) => error,
+        };
+
+        assert!(begun.elapsed() >= deadline, "{error}");
+        assert!(first_begun.elapsed() < Duration::from_secs(60), "always late: {error}");
+    }
 }
 
 impl Fixture {
@@ -85,9 +104,12 @@ impl Fixture {
 
     /// Opens a connection that has received the first part of a response.
     async fn hold(&self) -> DuplexStream {
-        let mut client = self.send("GET /api/hold HTTP/1.1\r\nhost: x\r\n\r\n").await;
-        read_until(&mut client, "first").await;
-        client
+        let open = async || {
+            let mut client = self.send("GET /api/hold HTTP/1.1\r\nhost: x\r\n\r\n").await;
+            try_read_until(&mut client, "first").await?;
+            Ok(client)
+        };
+        repeat_if_late(self.connections.limits.header, open).await
     }
 
     async fn http2(&self) -> (SendRequest<Body>, JoinHandle<hyper::Result<()>>) {
@@ -99,13 +121,21 @@ impl Fixture {
 }
 
 async fn read_until(client: &mut DuplexStream, text: &str) {
+    try_read_until(client, text).await.expect("the text arrives");
+}
+
+async fn try_read_until(client: &mut DuplexStream, text: &str) -> Result<(), String> {
     let mut read = String::new();
     while !read.contains(text) {
         let mut bytes = [0; 4096];
         let length = client.read(&mut bytes).await.expect("read");
-        assert_ne!(length, 0, "ended after {read:?}");
+        if length == 0 {
+            return Err(format!("ended after {read:?}"));
+        }
         read.push_str(&String::from_utf8_lossy(&bytes[..length]));
     }
+
+    Ok(())
 }
 
 /// Reads until the server closes the connection.
@@ -143,14 +173,21 @@ async fn silent_clients_are_disconnected() {
 #[tokio::test]
 async fn idle_http2_connections_are_closed() {
     let fixture = Fixture::start(limits()).await;
-    let (mut holding, _) = fixture.http2().await;
-    let request =
-        |path: &str| Request::builder().uri(format!("http://x{path}")).body(Body::empty()).expect("a request");
-    let held = holding.send_request(request("/api/hold")).await.expect("an answer");
+    let get = async |path: &str| {
+        let (mut sender, ended) = fixture.http2().await;
+        let request = Request::builder().uri(format!("http://x{path}")).body(Body::empty()).expect("a request");
+        let answer = sender.send_request(request).await.map_err(|error| format!("no answer: {error}"))?;
+        Ok((answer, sender, ended))
+    };
+    let (held, _holding, _) = repeat_if_late(SHORT, async || get("/api/hold").await).await;
 
-    let (mut idle, ended) = fixture.http2().await;
-    assert_eq!(idle.send_request(request("/version")).await.expect("an answer").status(), StatusCode::OK);
-    ended.await.expect("no panic").expect("a graceful shutdown");
+    let fall_idle = async || {
+        let (answer, _idle, ended) = repeat_if_late(SHORT, async || get("/version").await).await;
+        assert_eq!(answer.status(), StatusCode::OK);
+        drop(answer);
+        ended.await.expect("no panic").map_err(|error| format!("no graceful shutdown: {error}"))
+    };
+    repeat_if_late(CLOSE_TIMEOUT, fall_idle).await;
 
     fixture.finish.add_permits(1);
     let body = axum::body::to_bytes(Body::new(held.into_body()), 100).await.expect("all of it");
@@ -285,7 +322,38 @@ async fn a_client_can_leave_before_it_has_read_an_early_response() {
     task.await.expect("no panic");
 }
 
-/// A client that asks for answers and reads none of them is not read any further, and then disconnected.
+/// Writes until the server has accepted nothing for many turns of the runtime, which must have a single thread. Returns
+/// the number of bytes that are left.
+async fn write_until_blocked(client: &mut DuplexStream, mut bytes: &[u8]) -> usize {
+    let mut idle_turns = 0;
+    while !bytes.is_empty() && idle_turns < 1_000 {
+        match client.write(bytes).now_or_never() {
+            Some(Ok(length)) => {
+                bytes = &bytes[length..];
+                idle_turns = 0;
+            }
+            Some(Err(_closed)) => break,
+            None => idle_turns += 1,
+        }
+        tokio::task::yield_now().await;
+    }
+
+    bytes.len()
+}
+
+/// A client that asks for answers and reads none of them is not read any further, long before any deadline.
+#[tokio::test]
+async fn unread_answers_stop_a_flood() {
+    let long = Duration::from_secs(3600);
+    let fixture = Fixture::start(ConnectionLimits { header: long, idle: long, ..limits() }).await;
+    for (what, ask) in [("pings", frame(6, 0, 0, &[7; 8])), ("settings", frame(4, 0, 0, &[]))] {
+        let mut client = fixture.connect().await.expect("admitted");
+        let flood = [start(), ask.repeat(200_000)].concat();
+        assert_ne!(write_until_blocked(&mut client, &flood).await, 0, "all {what} were read");
+    }
+}
+
+/// A client that asks for answers and reads none of them is disconnected.
 #[tokio::test]
 async fn unread_answers_end_a_flood() {
     let fixture = Fixture::start(limits()).await;
