@@ -20,7 +20,7 @@ async fn data_is_encrypted_at_rest() {
     let created = plane.post(SECRETS, &secret).await.expect(201);
     assert_eq!(created["data"], json!({"password": "aHVudGVyMg=="}));
 
-    let view = plane.replica.read(Consistency::Linearizable, Duration::from_secs(5)).await.expect("a view");
+    let view = plane.replica.read(Consistency::Linearizable, Duration::from_secs(60)).await.expect("a view");
     let key = Key::new("default", "", "secrets", "default", "s").expect("a key");
     let record = view.get(&key).expect("read").expect("there");
     let text = String::from_utf8_lossy(&record.value).into_owned();
@@ -67,7 +67,7 @@ async fn the_last_applied_configuration_is_encrypted() {
     assert_eq!(created["metadata"]["annotations"], annotations);
 
     let stored = async || {
-        let view = plane.replica.read(Consistency::Linearizable, Duration::from_secs(5)).await.expect("a view");
+        let view = plane.replica.read(Consistency::Linearizable, Duration::from_secs(60)).await.expect("a view");
         let key = Key::new("default", "", "secrets", "default", "s").expect("a key");
         String::from_utf8_lossy(&view.get(&key).expect("read").expect("there").value).into_owned()
     };

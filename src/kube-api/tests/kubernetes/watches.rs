@@ -35,6 +35,7 @@ async fn state_then_changes() {
     plane.patch(&format!("{CONFIG_MAPS}/a"), MERGE, &json!({"data": {"a": "c"}})).await.expect(200);
     plane.delete(&format!("{CONFIG_MAPS}/b"), &Value::Null).await.expect(200);
     plane.post("/api/v1/namespaces/kube-system/configmaps", &config_map("elsewhere")).await.expect(201);
+    plane.post(CONFIG_MAPS, &config_map("last")).await.expect(201);
 
     for watch in [&mut all, &mut later] {
         assert_eq!(watch.named().await, pair("ADDED", "b"));
@@ -49,7 +50,7 @@ async fn state_then_changes() {
             .and_then(|text| text.parse().ok())
             .expect("a version");
         assert!(at > version.parse().expect("a number"), "a deletion has a resourceVersion of its own");
-        assert!(watch.is_silent().await, "changes in other namespaces are not sent");
+        assert_eq!(watch.named().await, pair("ADDED", "last"), "changes in other namespaces are not sent");
     }
 
     // A watch that resumes at the first event sends exactly the later ones.
@@ -91,7 +92,10 @@ async fn objects_enter_and_leave_a_selection() {
     }
 
     plane.post(PODS, &pod("q")).await.expect(201);
-    assert!(single.is_silent().await);
+    let last = plane.patch(&path, MERGE, &json!({"metadata": {"labels": {"tier": "lead"}}})).await.expect(200);
+    let next = single.next().await.expect("an event");
+    let version = &next["object"]["metadata"]["resourceVersion"];
+    assert_eq!(*version, last["metadata"]["resourceVersion"], "other Pods are not sent: {next}");
 }
 
 /// With `sendInitialEvents` a bookmark marks the end of the initial state. Another one precedes the end of the stream.
