@@ -69,6 +69,8 @@ pub struct Link {
     orders: watch::Sender<Orders>,
     /// The time at which a link with limited bandwidth will have sent all that it was given.
     busy_until: Mutex<Instant>,
+    /// The total time for which the link was reserved.
+    reserved: Mutex<Duration>,
     /// The number of bytes that pass before one is corrupted. Negative if none is to be corrupted.
     corrupt_in: AtomicI64,
     bytes: AtomicU64,
@@ -86,6 +88,7 @@ impl Default for Link {
             shape: watch::Sender::default(),
             orders: watch::Sender::default(),
             busy_until: Mutex::new(Instant::now()),
+            reserved: Mutex::default(),
             corrupt_in: AtomicI64::new(-1),
             bytes: AtomicU64::default(),
             held: AtomicU64::default(),
@@ -151,6 +154,12 @@ impl Link {
         }
     }
 
+    /// Returns the total time that the limit of the bandwidth has charged for bytes.
+    #[must_use]
+    pub fn reserved(&self) -> Duration {
+        *self.reserved.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn shapes(&self) -> watch::Receiver<Shape> {
         self.shape.subscribe()
     }
@@ -174,6 +183,8 @@ impl Link {
 
     /// Reserves the link for the time that some bytes take, and returns when that time begins.
     pub(super) fn reserve_time(&self, time: Duration) -> Instant {
+        *self.reserved.lock().unwrap_or_else(PoisonError::into_inner) += time;
+
         let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
         let start = Instant::now().max(*busy_until);
         *busy_until = start + time;

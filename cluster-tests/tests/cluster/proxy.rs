@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use cluster_tests::proxy::{Dialling, Link, Network, Place, Shape};
+use cluster_tests::proxy::{Dialling, Link, Network, Passed, Place, Shape};
+use cluster_tests::wait::within;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -55,6 +56,15 @@ async fn read(from: &mut TcpStream, count: usize) -> Result<Vec<u8>> {
     let mut bytes = vec![0; count];
     tokio::time::timeout(LONG, from.read_exact(&mut bytes)).await??;
     Ok(bytes)
+}
+
+/// Waits until the counters of a link show that a fault has taken effect.
+async fn wait_for_effect(link: &Link, has_effect: impl Fn(Passed) -> bool) -> Result<()> {
+    within(LONG, "the fault takes effect", || async {
+        ensure!(has_effect(link.passed()), "{:?}", link.passed());
+        Ok(())
+    })
+    .await
 }
 
 async fn is_silent(from: &mut TcpStream) -> bool {
@@ -117,8 +127,8 @@ async fn stalls_one_direction() -> Result<()> {
     a.write_all(b"lost?").await?;
     b.write_all(b"heard").await?;
     ensure!(read(&mut a, 5).await? == b"heard");
+    wait_for_effect(&line.up(), |passed| passed.held >= 5).await?;
     ensure!(is_silent(&mut b).await);
-    ensure!(line.up().passed().held >= 5);
 
     line.up().heal();
     ensure!(read(&mut b, 5).await? == b"lost?");
@@ -136,6 +146,7 @@ async fn a_stall_hides_the_end() -> Result<()> {
     ensure!(is_silent(&mut b).await);
 
     let _dialled = TcpStream::connect(line.proxy).await?;
+    wait_for_effect(&line.up(), |passed| passed.dials_held > 0).await?;
     ensure!(tokio::time::timeout(SILENCE, line.listener.accept()).await.is_err());
     ensure!(line.up().passed().dials_held == 1);
 
@@ -160,7 +171,8 @@ async fn is_narrow() -> Result<()> {
     let took = begun.elapsed();
 
     ensure!(took >= Duration::from_millis(390), "it took {took:?}");
-    ensure!(took < Duration::from_secs(5), "it took {took:?}");
+    let reserved = line.up().reserved();
+    ensure!(reserved == Duration::from_millis(400), "the link was reserved for {reserved:?}");
     Ok(())
 }
 
@@ -188,6 +200,7 @@ async fn a_large_packet_stalls_only_its_connection() -> Result<()> {
     line.up().set(Shape { packet_bytes_max: Some(100), ..Shape::default() });
     let (mut stalled, mut waiting) = line.connect().await?;
     stalled.write_all(&[1; 101]).await?;
+    wait_for_effect(&line.up(), |passed| passed.held >= 101).await?;
 
     let (mut a, mut b) = line.connect().await?;
     a.write_all(&[2; 100]).await?;
