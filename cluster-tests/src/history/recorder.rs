@@ -120,6 +120,20 @@ impl Recorder {
         self.shared.open().len()
     }
 
+    /// Returns a copy of the history so far, with an unknown outcome for the unfinished requests.
+    #[must_use]
+    pub fn snapshot(&self) -> History {
+        let open = self.shared.open().clone();
+        let mut history = self.shared.history().clone();
+        let now = self.shared.now();
+
+        // A request that has ended between the two copies is in both. The sort is stable, so its real outcome is kept.
+        history.operations.extend(open.into_values().map(|operation| Operation { returned: now, ..operation }));
+        history.operations.sort_by_key(|operation| operation.id);
+        history.operations.dedup_by_key(|operation| operation.id);
+        history
+    }
+
     /// Ends the history. Unfinished requests get an unknown outcome. Nothing may be recorded afterwards.
     #[must_use]
     pub fn finish(&self) -> History {

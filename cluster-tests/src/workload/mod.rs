@@ -323,6 +323,12 @@ impl Load {
         self.shared.stage().recorder.begun()
     }
 
+    /// Returns the history of the current stage so far. Its watches lag behind, so it is only good for counting.
+    #[must_use]
+    pub fn snapshot(&self) -> History {
+        self.shared.stage().recorder.snapshot()
+    }
+
     /// Ends the current stage and returns its history, and begins another without a break in the load. A long run is
     /// checked stage by stage, so that its memory does not grow. If the next stage cannot be set up, that is an error,
     /// and the current one continues.
