@@ -32,6 +32,12 @@ async fn wait_until_moved(tenant: &Tenant, before: &[Value], node: &Node<'_>) ->
     .await
 }
 
+async fn set_node_timeout(cluster: &Cluster, tenant: &Tenant, seconds: u64) -> Result<()> {
+    let path = format!("/api/admin/clusters/{}", tenant.id);
+    cluster.admin(1)?.patch(&path, &json!({"node_timeout_secs": seconds})).await?.expect(200)?;
+    Ok(())
+}
+
 fn ids(placements: &[Value]) -> Vec<String> {
     placements.iter().map(|placement| text(&placement["id"])).collect()
 }
@@ -103,13 +109,15 @@ async fn placements_wait_for_a_node() -> Result<()> {
 async fn a_silent_node_loses_its_placements() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
     let tenant =
-        Tenant::create(cluster.tenants(&[1])?, &json!({"node_timeout_secs": 5, "placement_grace_secs": 0})).await?;
+        Tenant::create(cluster.tenants(&[1])?, &json!({"node_timeout_secs": 3600, "placement_grace_secs": 0})).await?;
 
     let silent = tenant.register("silent").await?;
     silent.beat().await?;
     let before = create_workload(&tenant).await?;
     wait_until_moved(&tenant, &before, &silent).await?;
 
+    // The timeout is short only while the test waits for it, so that it expires at no other step.
+    set_node_timeout(&cluster, &tenant, 5).await?;
     let live = tenant.register("live").await?;
     until("the placements have moved", || async {
         live.beat().await?;
@@ -120,6 +128,8 @@ async fn a_silent_node_loses_its_placements() -> Result<()> {
     })
     .await?;
     ensure!(silent.state().await? == "not_ready", "they left a ready node");
+    set_node_timeout(&cluster, &tenant, 3600).await?;
+    live.beat().await?;
 
     silent.beat().await?;
     ensure!(silent.state().await? == "ready", "one heartbeat is enough");
