@@ -245,26 +245,34 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let canary = Canary::start(directory.path(), &[]).expect("it starts");
 
-        let began = Instant::now();
         // More threads than CPUs, none of which yields: each waits for three quarters of the time.
         let count = std::thread::available_parallelism().map_or(1, std::num::NonZero::get) * 4;
-        let busy: Vec<_> = (0..count)
-            .map(|_| {
-                std::thread::spawn(move || {
-                    while began.elapsed() < Duration::from_millis(500) {
+        let stop = AtomicBool::new(false);
+        let is_seen = |withheld: Withheld| {
+            withheld.waited > withheld.ran && withheld.discount_short(Duration::from_secs(8)) < Duration::from_secs(4)
+        };
+
+        // The kernel forgets the times of a thread that has ended, so the threads run until they have been measured.
+        let withheld = std::thread::scope(|scope| {
+            for _ in 0..count {
+                scope.spawn(|| {
+                    while !stop.load(Ordering::Relaxed) {
                         std::hint::spin_loop();
                     }
-                })
-            })
-            .collect();
-        std::thread::sleep(Duration::from_millis(400));
+                });
+            }
 
-        let withheld = canary.withheld(&[]);
-        for busy in busy {
-            busy.join().expect("it ends");
-        }
+            let began = Instant::now();
+            loop {
+                std::thread::sleep(Duration::from_millis(400));
+                let withheld = canary.withheld(&[]);
+                if is_seen(withheld) || began.elapsed() > Duration::from_secs(30) {
+                    stop.store(true, Ordering::Relaxed);
+                    return withheld;
+                }
+            }
+        });
 
-        assert!(withheld.waited > withheld.ran, "{withheld:?}");
-        assert!(withheld.discount_short(Duration::from_secs(8)) < Duration::from_secs(4), "{withheld:?}");
+        assert!(is_seen(withheld), "{withheld:?}");
     }
 }

@@ -190,6 +190,11 @@ mod tests {
             .expect("it begins")
     }
 
+    /// Returns an obligation for which no time passes, however long the test takes.
+    fn with_stopped_clock(directory: &Path) -> Obligation {
+        Obligation { since: Instant::now() + Duration::from_secs(3_600), ..obligation(directory) }
+    }
+
     fn is_broken(error: &anyhow::Error) -> bool {
         matches!(Blame::of("kill the leader could not be begun", error), Blame::Product(_))
     }
@@ -243,16 +248,16 @@ mod tests {
     async fn obligations_done_in_time_pass() {
         let directory = tempfile::tempdir().expect("a directory");
         let mut looks = 0;
-        let seen = obligation(directory.path()).until(|| {
+        let seen = with_stopped_clock(directory.path()).until(|| {
             looks += 1;
             let found = if looks > 2 { Ok(looks) } else { Err(anyhow!("not yet")) };
             async move { found }
         });
         assert_eq!(seen.await.expect("seen"), 3);
 
-        assert_eq!(obligation(directory.path()).finish(async { Ok(7) }).await.expect("done"), 7);
+        assert_eq!(with_stopped_clock(directory.path()).finish(async { Ok(7) }).await.expect("done"), 7);
 
-        let refused = obligation(directory.path()).finish(async { Err::<(), _>(anyhow!("409")) }).await;
+        let refused = with_stopped_clock(directory.path()).finish(async { Err::<(), _>(anyhow!("409")) }).await;
         assert!(is_broken(&refused.expect_err("refused")));
     }
 

@@ -79,7 +79,10 @@ impl Meter {
     }
 
     pub(super) fn end(&self, step: u64) {
-        let now = Instant::now();
+        self.end_at(step, Instant::now());
+    }
+
+    fn end_at(&self, step: u64, now: Instant) {
         let mut measurements = self.measurements();
         if let Some(due) = measurements.under_way.remove(&step) {
             measurements.steps.push_back((now, now - due));
@@ -120,14 +123,20 @@ impl Meter {
 
     /// Returns the acknowledged requests per second.
     pub(super) fn rate(&self) -> f64 {
-        let now = Instant::now();
+        self.rate_at(Instant::now())
+    }
+
+    fn rate_at(&self, now: Instant) -> f64 {
         let measurements = self.measurements();
         let recent = measurements.acknowledged.iter().filter(|at| now - **at <= WINDOW).count();
         recent as f64 / WINDOW.as_secs_f64()
     }
 
     pub(super) fn latency(&self) -> Latency {
-        let now = Instant::now();
+        self.latency_at(Instant::now())
+    }
+
+    fn latency_at(&self, now: Instant) -> Latency {
         let measurements = self.measurements();
         let recent = measurements.steps.iter().filter(|(at, _)| now - *at <= WINDOW);
         let mut took: Vec<Duration> = recent.map(|(_, took)| *took).collect();
@@ -159,15 +168,16 @@ mod tests {
     #[test]
     fn slow_steps_show_an_overload() {
         let meter = Meter::default();
-        let due = Instant::now().checked_sub(Duration::from_secs(3)).expect("the host runs longer");
+        let due = Instant::now();
+        let now = due + Duration::from_secs(3);
         (0..30).for_each(|step| meter.begin(step, due));
-        assert!(!meter.latency().is_overloaded());
+        assert!(!meter.latency_at(now).is_overloaded());
 
-        meter.end(0);
-        assert!(meter.latency().is_overloaded());
+        meter.end_at(0, now);
+        assert!(meter.latency_at(now).is_overloaded());
 
-        (1..20).for_each(|step| meter.end(step));
-        assert!(!meter.latency().is_overloaded());
+        (1..20).for_each(|step| meter.end_at(step, now));
+        assert!(!meter.latency_at(now).is_overloaded());
     }
 
     /// An unfinished step counts as waiting. One that ends late has the latency from when it was due.
@@ -177,15 +187,15 @@ mod tests {
         let now = Instant::now();
         meter.begin(1, now);
         meter.begin(2, now.checked_sub(Duration::from_millis(300)).expect("the host runs longer"));
-        assert!(meter.latency().waiting >= Duration::from_millis(300));
+        assert!(meter.latency_at(now).waiting >= Duration::from_millis(300));
 
-        meter.end(2);
+        meter.end_at(2, now);
         meter.request(RequestResult::Acknowledged);
 
-        let latency = meter.latency();
+        let latency = meter.latency_at(now);
         assert!(latency.max >= Duration::from_millis(300), "{latency:?}");
         assert_eq!(latency.under_way, 1, "{latency:?}");
-        assert!(meter.rate() > 0.0);
+        assert!(meter.rate_at(now) > 0.0);
         assert_eq!(meter.ended().due, 2);
         assert_eq!(meter.ended().acknowledged, 1);
     }
