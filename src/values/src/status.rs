@@ -245,8 +245,8 @@ pub struct Status {
     /// For a refusal or a conflict whose message begins with the object's resource and name: the rest of the message.
     /// It is not sent.
     pub why: Option<Box<str>>,
-    /// The name of the admission webhook that could not be called. It is not sent.
-    pub unreachable_webhook: Option<Box<str>>,
+    /// The name of the admission webhook that could not be called, or whose answer could not be used. It is not sent.
+    pub failed_webhook: Option<Box<str>>,
 }
 
 impl std::fmt::Display for Status {
@@ -289,17 +289,12 @@ impl Status {
         Self { decided: Some(Box::new((code, reason.to_owned()))), ..self }
     }
 
-    /// 500: an admission webhook has failed.
+    /// 500: the admission webhook `name` has failed.
     #[must_use]
-    pub fn of_webhook(why: &str) -> Self {
-        Self { reason: Some(Reason::WebhookFailed), ..Self::internal(why) }.decided(500, Reason::InternalError.word())
-    }
-
-    /// 500: the call of the admission webhook `name` has failed.
-    #[must_use]
-    pub fn of_webhook_call(name: &str, why: &str) -> Self {
-        let status = Self::of_webhook(&format!("failed calling webhook {name:?}: {why}"));
-        Self { unreachable_webhook: Some(name.into()), ..status }
+    pub fn of_webhook(name: &str, why: &str) -> Self {
+        let status =
+            Self { reason: Some(Reason::WebhookFailed), failed_webhook: Some(name.into()), ..Self::internal(why) };
+        status.decided(500, Reason::InternalError.word())
     }
 
     fn about(reason: Reason, message: String, details: Details) -> Self {
@@ -362,7 +357,7 @@ impl Status {
             is_created: false,
             decided: None,
             why: None,
-            unreachable_webhook: None,
+            failed_webhook: None,
         }
     }
 

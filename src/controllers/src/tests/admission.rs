@@ -34,7 +34,7 @@ fn refuse(world: &mut World, refused: &'static str) -> Arc<Mutex<Vec<String>>> {
             return Ok(None);
         }
         noted.lock().push(format!("{} by {account}", describe(question)));
-        if describe(question) == refused { Err(Status::of_webhook("denied")) } else { Ok(None) }
+        if describe(question) == refused { Err(Status::of_webhook("w", "denied")) } else { Ok(None) }
     });
     requests
 }
@@ -215,11 +215,9 @@ fn a_long_row_of_refusals_does_not_hold_up_the_allowed_writes() {
     for name in allowed.chain((0..PROTECTED).map(|number| format!("protected-{number}"))) {
         world.put(&World::key("", "pods", "team", &name), json!({"spec": {}}));
     }
-    world.review(
-        |_, question| {
-            if question.name.starts_with("protected") { Err(Status::of_webhook("denied")) } else { Ok(None) }
-        },
-    );
+    world.review(|_, question| {
+        if question.name.starts_with("protected") { Err(Status::of_webhook("w", "denied")) } else { Ok(None) }
+    });
 
     let deleted = json!({"metadata": {"deletionTimestamp": world.now}, "spec": {"finalizers": ["kubernetes"]}});
     world.put(&World::key("", "namespaces", "", "team"), deleted);

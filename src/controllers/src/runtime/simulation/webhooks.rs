@@ -26,7 +26,7 @@ const REQUESTS: [(Operation, &str); 4] =
 /// Returns a webhook that is down, mutates, or refuses some requests, or returns none.
 pub(super) fn draw_webhook(random: &mut Random) -> Option<Webhook> {
     match random.below(8) {
-        0 => Some(Arc::new(|_, _| Err(Status::of_webhook("connection refused")))),
+        0 => Some(Arc::new(|_, _| Err(Status::of_webhook("w", "connection refused")))),
         1 => Some(Arc::new(|_, question| Ok(add_label(question)))),
         2..=4 => Some(refuse_some_requests(random)),
         _ => None,
@@ -51,6 +51,6 @@ fn refuse_some_requests(random: &mut Random) -> Webhook {
 
     Arc::new(move |_, question| {
         let request = (&*question.kind.plural, (question.operation, question.subresource.as_str()));
-        if refused.contains(&request) { Err(Status::of_webhook("denied")) } else { Ok(None) }
+        if refused.contains(&request) { Err(Status::of_webhook("w", "denied")) } else { Ok(None) }
     })
 }

@@ -24,9 +24,9 @@ pub(super) struct WaitingObjects {
 }
 
 impl WaitingObjects {
-    /// Adds an object if `problem` says that its webhook cannot be called.
+    /// Adds an object if `problem` says that its webhook has failed.
     pub(super) fn note(&mut self, key: &Key, problem: &Problem) {
-        if let Some(webhook) = problem.status().unreachable_webhook.as_deref() {
+        if let Some(webhook) = problem.status().failed_webhook.as_deref() {
             self.objects.insert(key.clone());
             self.webhooks.insert(webhook.to_owned());
             self.refused += 1;

@@ -212,7 +212,12 @@ fn answers_are_checked() {
         let outcome = match webhook.conclude(outcome, (0, 0), &mut remarks) {
             Ok(Some(object)) => field::text_or_empty(&object, &["metadata", "labels", "seen"]).to_owned(),
             Ok(None) => "unchanged".to_owned(),
-            Err(status) => summary(&status),
+            Err(status) => {
+                // Every failure names its webhook, and no denial does.
+                let failed = (status.code() == 500).then_some("w.example.com");
+                assert_eq!(status.failed_webhook.as_deref(), failed, "{expected}");
+                summary(&status)
+            }
         };
         assert_eq!(outcome, expected);
     }

@@ -197,7 +197,7 @@ impl Webhook {
             _ => return Err(undecodable("it is not a list of operations")),
         }
 
-        let internal = |why: String| Failure::Refusal(Status::of_webhook(&why));
+        let internal = |why: String| Failure::Refusal(Status::of_webhook(&self.name, &why));
         let target = request.target().ok_or_else(|| {
             let why = "attempted to modify the object, which is not supported for this operation";
             internal(format!("admission webhook {:?} {why}", self.name))
@@ -267,7 +267,9 @@ impl Webhook {
         match outcome {
             Ok(changed) => Ok(changed),
             Err(Failure::Refusal(status)) => Err(status),
-            Err(Failure::Call(why)) if self.fails_closed => Err(Status::of_webhook_call(&self.name, &why)),
+            Err(Failure::Call(why)) if self.fails_closed => {
+                Err(Status::of_webhook(&self.name, &format!("failed calling webhook {:?}: {why}", self.name)))
+            }
             Err(Failure::Call(_)) => {
                 remarks.annotations.push((format!("failed-open.{key}"), self.name.clone()));
                 Ok(None)
