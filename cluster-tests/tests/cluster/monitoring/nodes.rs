@@ -80,7 +80,6 @@ async fn check_values(cluster: &Cluster) -> Result<()> {
     ensure!(memory(of_node) > memory(of_pod), "{summary}");
     ensure!(memory(of_pod) > Some(0), "{summary}");
 
-    let reference = read_page(REFERENCE)?;
     for (path, line) in [
         ("metrics", r#"kubelet_running_containers{container_state="running"} 1"#),
         (
@@ -95,7 +94,8 @@ async fn check_values(cluster: &Cluster) -> Result<()> {
         let scraped = wait_for_lines(&admin, &format!("{NODE}/proxy/{path}"), &[line]).await?;
         prometheus::lint_metrics(cluster.directory(), &scraped).await?;
         for name in find_all(r"# TYPE (\w+)", &scraped)? {
-            ensure!(reference.contains(&format!("`{name}`")), "{REFERENCE} lacks {name}");
+            let page = if name.starts_with("process_") { super::REFERENCE } else { REFERENCE };
+            ensure!(read_page(page)?.contains(&format!("`{name}`")), "{page} lacks {name}");
         }
     }
     Ok(())
