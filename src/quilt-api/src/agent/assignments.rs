@@ -2,8 +2,9 @@
 //! *materials* (the values that it takes from ConfigMaps and Secrets). The cost depends only on the Pods of this node.
 //!
 //! A *placement* is a Pod that is assigned to a node. Agents refer to it by its *placement id*, which is the Pod's uid
-//! or, for a Pod of a Quilt Workload, the value of an annotation. So several Pods can have the same placement id. The
-//! *owner* of a Pod is the object that controls it, such as a ReplicaSet.
+//! or, for a Pod of a Quilt Workload, the value of an annotation. A Pod that replaces another one keeps that value, so
+//! several Pods can have the same placement id. The *owner* of a Pod is the object that controls it, such as a
+//! ReplicaSet.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -166,8 +167,9 @@ impl Assignments {
         let mut tag = EntityTag::default();
         document.write(r#"{"assignments":["#);
         for (index, (placement, workload, bound)) in list.iter().enumerate() {
-            // The tag is a hash of JSON text. So the materials and the placement are both rendered with their JSON keys
-            // in alphabetical order (`json!` sorts them), and replicas of all releases compute the same tag.
+            // The entity tag is a hash of JSON text, and replicas of all releases must compute the same tag. So the
+            // materials and the placement are both rendered with their JSON keys in alphabetical order (`json!` sorts
+            // them).
             let materials = materials.render_for_pod(&bound.pod)?;
             let placement = json!(placement).to_string();
             let terminating = if bound.terminating { "true" } else { "false" };
@@ -282,8 +284,8 @@ pub(super) fn read_fingerprint(view: &View, key: &Key) -> Result<Option<u64>, Re
 struct WorkloadReader<'a> {
     view: &'a View,
     cluster: &'a str,
-    /// The workloads found so far, by the Pod's namespace and its owner's uid. The namespace matters, because a Pod can
-    /// name any uid.
+    /// The workloads found so far, by the Pod's namespace and its owner's uid. The namespace is part of the key,
+    /// because a Pod can name any uid as its owner, and must not get the workload of another namespace that way.
     known: BTreeMap<(String, String), RenderedWorkload>,
     /// All objects that were read, with their fingerprint.
     read: BTreeMap<Key, u64>,

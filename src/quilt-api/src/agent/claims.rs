@@ -53,7 +53,8 @@ impl PodCall<'_> {
     pub(super) fn find_volume(self, view: &View, name: &str) -> Result<FoundVolume, Problem> {
         let agent = self.call.agent(view, self.cluster, self.node)?;
         let found = find(&self.agents.bound, view, self.cluster, &agent.node, self.placement)?;
-        // These errors are 409, because an agent of 0.4.0 takes a 404 to mean that the replica is too old for the route.
+        // These errors are 409 and not 404, because an agent of release 0.4.0 takes a 404 to mean that the replica is
+        // too old to have this route.
         let pod = found.ok_or_else(|| conflict("the node has no such placement"))?.pod;
         let source = field::items(&pod.value, &["spec", "volumes"]).iter().find(|volume| volume["name"] == name);
         let source = source.ok_or_else(|| conflict(format!("the Pod has no volume \"{}\"", clip(name))))?.clone();

@@ -133,8 +133,9 @@ fn read_secret(request: PodCall<'_>, view: &View, pod: &StoredObject, reference:
     field::map(&secret, &["data"]).into_iter().flatten().map(decode).collect()
 }
 
-/// Reads the state of the VolumeAttachment. The controller does not detach a volume that is in use, so a volume that is
-/// found attached and in use stays attached.
+/// Reads the state of the VolumeAttachment. The agent has to wait until the volume is attached and also listed in the
+/// Node's `volumesInUse`. The controller that detaches volumes skips those in that list, so the volume then stays
+/// attached.
 fn read_attachment(view: &View, node: &StoredObject, volume: &CsiVolume) -> Result<CsiAttachment, Problem> {
     let name = attachment_name(&volume.handle, &volume.driver, node.name());
     let found = VOLUME_ATTACHMENTS.get(view, node.key.cluster(), "", &name)?.filter(|found| !found.is_terminating());
@@ -213,7 +214,8 @@ mod tests {
         }
     }
 
-    /// Any user who may create Pods chooses the attributes of an inline volume, so the driver has to allow that mode.
+    /// Any user who may create Pods chooses the attributes of an inline volume, which are passed to the driver. So an
+    /// inline volume is refused unless the driver lists the mode `Ephemeral`.
     #[test]
     fn a_driver_serves_only_its_modes() {
         let [persistent, ephemeral] = ["Persistent", "Ephemeral"].map(|mode| json!({"volumeLifecycleModes": [mode]}));

@@ -112,7 +112,8 @@ pub(crate) async fn heartbeat(
             leave_taints_to_controller(node, &before);
         }
         if *node != before {
-            // A new leader, which has received no heartbeats yet, sees by this that the agent is alive.
+            // Store the time of this heartbeat in the Node. A new leader has received no heartbeats yet, and sees by
+            // that time that the agent is alive.
             note_heartbeat(node, &now);
         }
         Ok(())
@@ -152,8 +153,8 @@ pub(crate) async fn heartbeat(
     }
 
     let sent = agents.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
-    // A failure matters only if nothing was written: a written Node object also shows the leader that the node is
-    // alive.
+    // A failure to notify the leader matters only if nothing was written. A write has stored the time of this heartbeat
+    // in the Node, which also shows the leader that the node is alive.
     if written.first.is_none() {
         sent?;
     }
@@ -167,8 +168,9 @@ pub(crate) async fn heartbeat(
 }
 
 /// Puts the taints `not-ready` and `unreachable` of `before` back into `node`, for the node controller to remove. The
-/// heartbeat of a node that comes back then changes only the Node's status. This matters because an admission webhook
-/// for Nodes may run on this very node, and cannot be reached until the node is ready.
+/// heartbeat of a node that comes back then changes only the Node's status, so it does not call an admission webhook
+/// for changes of the Node's spec. Such a webhook may run on this very node, and cannot be reached until the node is
+/// ready. If the heartbeat needed it, the node would never become ready.
 fn leave_taints_to_controller(node: &mut Value, before: &Value) {
     const TAINTS: [&str; 2] = ["spec", "taints"];
     let is_absence_taint = |taint: &Value| {

@@ -120,8 +120,9 @@ fn start_batch(open: &OpenBatch, open_for: Duration, replica: Replica, deadline:
     (beats, sent.boxed().shared())
 }
 
-/// Reports the living nodes of a batch to the leader. First confirms all unchanged heartbeats with one linearizable
-/// read, so that every replica refuses a revoked token at once.
+/// Reports the living nodes of a batch to the leader. The tokens of unchanged heartbeats have not been checked yet. So
+/// one linearizable read first confirms all of these heartbeats, which makes every replica refuse a revoked token at
+/// once.
 async fn report(
     replica: &Replica,
     beats: Vec<(Beat, Option<NodeUsage>)>,

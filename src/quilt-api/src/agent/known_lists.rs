@@ -2,8 +2,9 @@
 //! (*placements*) that it has already.
 //!
 //! A list depends on the Pods of its node and on the records that they refer to. While all of these are at the same
-//! revisions, the list is the same. An owner such as a ReplicaSet changes its status with each of its Pods on any node,
-//! so a changed owner is read and compared before the list is built again.
+//! revisions, the list is the same. But the owner of a Pod, such as a ReplicaSet, gets a new revision whenever one of
+//! its Pods on any node changes its status, and that rarely affects the list. So a changed owner is read and compared
+//! before the list is built again.
 
 use std::sync::Arc;
 
@@ -132,7 +133,8 @@ impl KnownLists {
         let (view, (pods, version)) = bound.read(view, cluster, |pods| (pods.on(name), pods.version_on(name)))?;
         let list = Assignments::build(&view, cluster, root, node, pods)?;
 
-        // A list with deleted Pods is not remembered, because those have to be found again until they are removed.
+        // A list that omits deleted Pods (`ended`) is not remembered. The poll removes those Pods from the store, which
+        // can fail. The next poll then has to build the list again to find them.
         if list.ended.is_empty() {
             let known = KnownList {
                 tag: list.tag.clone(),

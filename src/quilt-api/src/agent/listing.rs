@@ -3,7 +3,7 @@
 //! one are parsed.
 //!
 //! Agents refer to a Pod by its *placement id*, which is the Pod's uid or, for a Pod of a Quilt Workload, the value of
-//! an annotation. So several Pods can have the same placement id.
+//! an annotation. A Pod that replaces another one keeps that value, so several Pods can have the same placement id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,7 +43,8 @@ struct ParsedObject {
 impl ParsedObject {
     fn new(object: &StoredObject) -> Self {
         let named = if object.key.parts().resource == Referred::Claim.resource() {
-            // A claim can name any volume, so the name counts only once the claim is bound.
+            // A user can write the name of any volume into a claim, and that must not let the node read the volume. So
+            // the name counts only once the claim is bound.
             if object.text(&["status", "phase"]) == "Bound" {
                 BTreeSet::from([(Referred::Volume, object.text(&["spec", "volumeName"]).to_owned())])
             } else {
@@ -174,8 +175,9 @@ pub(crate) struct Listings {
 }
 
 impl Listings {
-    /// Returns the listing of `node` for `view` or a newer view, and that view. It is built on worker threads, so that
-    /// heartbeats are not delayed when all nodes of a failed replica switch to this one and ask for their listings.
+    /// Returns the listing of `node` for `view` or a newer view, and that view. When a replica fails, all its nodes may
+    /// switch to this one and ask for their listings at once. So listings are built on worker threads, where they do
+    /// not delay heartbeats.
     pub(super) async fn read(
         &self,
         call: &Call<'_>,

@@ -27,8 +27,8 @@ use super::tokens::needs_tokens;
 use crate::response::refuse;
 use crate::response::reply::Document;
 
-/// The maximum size of the materials of all Pods of a list, except the small ones. An agent of 0.3.0 reads at most 64
-/// MiB.
+/// The maximum size of the materials of all Pods of a list, except the small ones. Together with the small ones, it
+/// stays below the 64 MiB that an agent of release 0.3.0 reads of a response at most.
 const LIST_BYTES_MAX: usize = 44 << 20;
 /// Pods with materials up to this size count against a separate limit, [`SMALL_SHARE_BYTES`], which large Pods cannot
 /// use up.
@@ -190,8 +190,8 @@ impl<'a> Materials<'a> {
             None => None,
         };
 
-        // A volume that still waits for its clone or restore is hidden, because an agent of 0.3.0 would create an empty
-        // directory for it.
+        // A volume whose directory has yet to be filled, from another volume or from a backup, is treated as absent.
+        // Otherwise an agent of release 0.3.0, which cannot fill a directory, would create an empty one for it.
         let is_unfilled = |volume: &Value| {
             let annotations = &volume["metadata"]["annotations"];
             annotations[quilt_values::volumes::SOURCE].is_string()

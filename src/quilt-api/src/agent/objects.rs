@@ -75,8 +75,8 @@ pub(crate) async fn list_revisions(
 
         tokio::time::sleep(SETTLE).await;
         let view = call.replica().read(Consistency::Stale, Duration::from_secs(1)).await?;
-        // The local state may be stale, so an error on it may be wrong. End the wait: the next poll uses a linearizable
-        // view.
+        // This view of the local state may be stale, so the next two steps may fail on it although the request is
+        // valid. In that case only end the wait: the agent's next poll is checked on a linearizable view.
         let Ok(_) = call.agent(&view, cluster, node) else { break };
         let Ok((view, now)) = Box::pin(agents.listings.read(call, &agents.bound, &view, &key)).await else { break };
         from = view.revision();

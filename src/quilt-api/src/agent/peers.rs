@@ -1,7 +1,8 @@
 //! `GET .../peers`: the other nodes of the cluster, with their addresses and subnets.
 //!
-//! Every agent asks for them every few seconds, so an unchanged list must not cost more in a large cluster. So an index
-//! in memory has an entry for each node, and a sum of their hashes from which the entity tag is computed.
+//! Every agent asks for them every few seconds, so the answer that the list is unchanged must not cost more in a large
+//! cluster. To that end, an index in memory has an entry for each node, and keeps the sum of their hashes up to date.
+//! The entity tag is computed from that sum, without reading the other nodes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;

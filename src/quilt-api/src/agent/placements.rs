@@ -52,8 +52,8 @@ pub(crate) async fn list(
 
         tokio::time::sleep(SETTLE).await;
         let view = call.replica().read(Consistency::Stale, Duration::from_secs(1)).await?;
-        // The local state may be stale, so an error on it may be wrong. End the wait: the next poll uses a linearizable
-        // view.
+        // This view of the local state may be stale, so the next two steps may fail on it although the request is
+        // valid. In that case only end the wait: the agent's next poll is checked on a linearizable view.
         let Ok(agent) = authenticate(&view) else { break };
         let Ok(now) = read_list(agent).await else { break };
         list = now;

@@ -132,8 +132,8 @@ pub(crate) async fn register(
 
     let answer = match agents.registrations.register(cluster, &registration).await? {
         Some(answer) => answer,
-        // The batch has refused it on a view that may be stale. Plan it alone, which confirms a refusal on a
-        // linearizable view.
+        // The batch of concurrent registrations has refused this one, on a view that may be stale. Plan it again in a
+        // transaction of its own, which returns an error only after a linearizable view has confirmed it.
         None => {
             let plan = |view: &View| registration.plan(view, cluster, agents.registrations.lowest_free(view, cluster)?);
             call.write_plain(plan).await?.answer

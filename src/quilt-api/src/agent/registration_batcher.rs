@@ -1,8 +1,8 @@
 //! [`Registrations`]: registers nodes that join a cluster at the same time in one transaction.
 //!
 //! All registrations change the same records: the remaining uses of the join token, and the lowest free subnet. One by
-//! one, each would wait for the log entry of the one before it. All requests that wait for a transaction poll the same
-//! shared future, so a client that disconnects does not delay the other requests.
+//! one, each would wait for the log entry of the one before it. The transaction is a shared future, and any of the
+//! waiting requests can drive it. So it goes on if the client whose request has started it disconnects.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use super::register::Registration;
 use crate::response::refuse;
 
 /// After a transaction, the next one waits this many times as long as the first took, and collects registrations
-/// meanwhile. Otherwise the transactions that the leader itself builds, which commit fastest, would always win against
-/// the conflicting transactions of other replicas.
+/// meanwhile. Each replica builds its own transactions, and those for one cluster conflict with each other. Without the
+/// pause, the leader's transactions, which commit fastest, would always win against those of the other replicas.
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The maximum number of registrations in one transaction.

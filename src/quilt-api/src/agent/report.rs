@@ -81,7 +81,7 @@ pub(crate) async fn report(
 
     if written.answer == AfterEnd::Delete {
         // The Pod has finalizers, whose controllers may need its final status. So the status was written first, and the
-        // Pod is deleted only now. It disappears with its last finalizer.
+        // Pod is deleted only now. It disappears when its last finalizer is removed.
         call.write_plain(|view| {
             let agent = call.agent(view, cluster, node)?;
             let BoundPod { pod, .. } = find_pod(view, &agent)?;

@@ -75,8 +75,10 @@ pub(crate) async fn record_creation(
         }
 
         // Only a volume that was provisioned for its claim may begin empty: any other volume refers to existing data.
-        // Agents of 0.3.0 recorded no marks, so a volume that is older than its Node may have had data on an earlier
-        // host.
+        //
+        // The volume must also be newer than its Node. A Node can be deleted and created again under the same name on
+        // another machine, so an older volume may have its directory on the earlier machine. A missing mark does not
+        // rule that out, because agents of release 0.3.0 created directories without recording a mark.
         let is_provisioned =
             directory.handle == name && name.strip_prefix("pvc-") == Some(volume.text(&["spec", "claimRef", "uid"]));
         let is_new = match directory.source {
@@ -99,8 +101,9 @@ pub(crate) async fn record_creation(
     Ok(Reply::ok(&written.await?.answer))
 }
 
-/// Checks that the claim from which a volume is cloned still has its own volume. The data is copied when the clone's
-/// first Pod starts, and by then the source volume may belong to another namespace.
+/// Checks that the claim from which a volume is cloned still has its own volume. The data is copied only when the
+/// clone's first Pod starts. By then the source volume may be bound to a claim of another namespace, whose data must
+/// not be copied.
 fn check_original(view: &View, clone: &StoredObject, source: &VolumeSource) -> Result<(), Problem> {
     let Some([name, claim]) = source.original.as_deref() else { return Ok(()) };
     let original = PERSISTENT_VOLUMES.get(view, clone.key.cluster(), "", name)?;
@@ -110,11 +113,13 @@ fn check_original(view: &View, clone: &StoredObject, source: &VolumeSource) -> R
     Err(refuse_volume(clone.name(), "is a clone, and its source has lost its volume: delete the claim"))
 }
 
-/// Deletes the volume if its data is still to be deleted. From then on it cannot be bound, and its finalizer keeps it until
-/// the directory is gone.
+/// Checks that the PersistentVolume is still released by its claim and has the reclaim policy `Delete`, and then
+/// deletes the object. From then on the volume cannot be bound, and its finalizer keeps the object until the agent has
+/// deleted the directory.
 pub(crate) async fn begin_deletion(call: &Call<'_>, cluster: &str, node: &str, name: &str) -> Result<Reply, Problem> {
-    // The data must stay if another volume has the same handle. No precondition of the write can detect that such a
-    // volume was just created, so this linearizable read makes sure that the replica has seen all volumes.
+    // The data must stay if another volume has the same handle. The write below looks for such a volume in this
+    // replica's local state, which may be stale, and no precondition of the write can detect one that was just created.
+    // So this linearizable read first brings the local state up to date.
     call.read(|view| call.agent(view, cluster, node).map(drop)).await?;
     let epoch = call.replica().status().epoch;
 

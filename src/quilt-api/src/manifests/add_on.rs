@@ -1,6 +1,7 @@
-//! [`AddOn`]: a manifest that a replica applies to the built-in cluster. The same transaction records the manifest's
-//! version, so that the version is not applied again after a restart, or by a replica with an older copy of the
-//! manifest's file. Applying it again would undo later changes.
+//! [`AddOn`]: a manifest that a replica applies to the built-in cluster `default`. Each replica has its own copy of the
+//! manifest's file. Applying a version a second time would undo the changes that were made to its objects since. So the
+//! same transaction records the manifest's version, and that version is not applied again after a restart, or by a
+//! replica with an older copy of the file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

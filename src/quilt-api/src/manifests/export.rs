@@ -33,7 +33,7 @@ const FINALIZERS: [&str; 6] =
 const DEPLOYMENT: &str = "deployment.kubernetes.io/";
 
 /// The fields that the cluster fills in for these core kinds, unless a user has set them. [`apply::extract`] leaves
-/// them in if the object is older than its `managedFields`.
+/// them in if the object was created before `managedFields` were recorded for it.
 const ALLOCATED: [(&str, &[&str]); 13] = [
     ("Node", &["spec", "podCIDR"]),
     ("Node", &["spec", "podCIDRs"]),
@@ -82,7 +82,8 @@ pub(super) fn is_left_out(key: &Key, object: &Value, portable: &Value) -> bool {
             true
         }
         ("", "services") if (parts.namespace, parts.name) == API_SERVICE => true,
-        // A Kubernetes operator has created the object, and has copied the application's label from the object's owner.
+        // An object that has an owner, and was not applied from a manifest, is left out. A Kubernetes operator has
+        // created it and copied the application's label from the owner, and will do so in another cluster too.
         _ => {
             !field::items(object, &["metadata", "ownerReferences"]).is_empty()
                 && !stored::is_applied(object)

@@ -131,8 +131,9 @@ pub(super) fn plan(
         match planner.apply(target) {
             // The plan waits for answers of webhooks. Go on, to learn which answers the other objects need.
             Err(_) if attempts.require_complete().is_err() => {}
-            // Report the object as an error: it needs a conversion webhook, which is called only if its definition is
-            // stored already.
+            // The object needs the conversion webhook of a definition that this manifest creates or changes. A webhook
+            // is called only once its definition is stored, so the object cannot be converted yet. Report that as an
+            // error of the object.
             Err(problem) if problem.status().reason == Some(Reason::WebhookFailed) => {
                 let message = "its version needs the webhook of a definition that this manifest creates or changes";
                 let issue = target.subject.issue("NOT_CONVERTED", "apiVersion", message);
@@ -282,7 +283,7 @@ impl Planner<'_> {
         let LocatedObject { index, document, subject, key } = target;
         let api_version = field::text_or_empty(&document.parsed.value, &["apiVersion"]);
 
-        // Look the kind up again, because pruning may have changed its definition since `locate`.
+        // Look the kind up again, because pruning may have deleted its definition since `locate`.
         let Some((kind, definition)) = self.kind(api_version, &subject.kind)? else {
             self.report.errors.push(unknown_kind(subject, api_version));
             return Ok(());
@@ -503,7 +504,8 @@ impl Planner<'_> {
 
     fn report_undeletable(&mut self, subject: &Subject, problem: Problem) -> Result<(), Problem> {
         // A forbidden deletion is only a warning, because some objects can never be deleted, such as the namespace
-        // `default`. With an error, the application could never be pruned again.
+        // `default`. An error would fail the whole apply and leave the object in the application, so every later apply
+        // with pruning would fail too.
         if problem.code() == 403 {
             let issues = subject.refused(problem)?;
             self.report.warnings.extend(issues.into_iter().map(|issue| Issue { code: "NOT_PRUNED", ..issue }));

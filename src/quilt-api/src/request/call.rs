@@ -345,8 +345,9 @@ impl Tenant {
         Some(Self { id, principal, bound, compares })
     }
 
-    /// Returns the scope of this sender's idempotency keys. An API key with a role, or a short-lived credential, has a
-    /// scope of its own, because the recorded replies of other senders can contain credentials that it must not get.
+    /// Returns the scope of this sender's idempotency keys. Senders with the same scope can get each other's recorded
+    /// replies by repeating a request, and a reply can contain a new credential. An API key with a role, or a
+    /// short-lived credential, must not get a stronger credential that way, so it has a scope of its own.
     pub(crate) fn sender(&self) -> String {
         match &self.principal {
             Principal::Limited(key) => format!("key:{}", key.id),

@@ -157,8 +157,9 @@ impl IdempotentRequest {
         if self.find(view)?.is_some() { Err(reused()) } else { Ok(()) }
     }
 
-    /// Checks that the idempotency key was not used for another cluster of the tenant. This needs its own check if the
-    /// cluster is named in the body rather than the path, because each cluster has its own records.
+    /// Checks that the idempotency key was not used for another cluster of the tenant. This is needed if the cluster is
+    /// named in the body rather than the path. Requests for different clusters then have the same record name, but each
+    /// cluster stores its own records, so the usual lookup does not find the other request.
     pub(crate) fn must_be_unused_elsewhere(&self, view: &View, tenant: &str, cluster: &str) -> Result<(), Problem> {
         for other in list_clusters(view, |other| other.tenant_id == tenant && other.id != cluster)? {
             let Some(key) = internal(&other.id, RECORDS, &self.name) else { continue };

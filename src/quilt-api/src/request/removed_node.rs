@@ -16,8 +16,8 @@ use crate::response::refuse;
 const ID_DIGITS: usize = 16;
 
 /// Returns the id by which nodes know this control plane. The id changes with a restore from a backup, and when the
-/// control plane starts with an empty state but the same certificates. In both cases the state lacks nodes that were
-/// never removed.
+/// control plane starts with an empty state but the same certificates. In both cases the state can lack nodes that were
+/// never removed, and the new id keeps their agents from taking the 401 for a removal.
 pub(crate) fn identify_control_plane(api: &Api) -> Option<String> {
     let built_in = directory::find(&api.replica.own_view(), ClusterId::built_in().as_str()).ok()??;
     let digest = Digest::from_plain(&format!("{} {}", api.id_and_epoch, built_in.cluster.created_at));

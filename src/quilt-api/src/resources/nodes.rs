@@ -121,8 +121,8 @@ pub(crate) async fn drain(call: &Call<'_>, cluster: &str, id: &str) -> Result<Re
     change(call, cluster, id, |node| node_report::drain(node, &now)).await
 }
 
-/// Ends a drain or a cordon. The node then has the state that its agent reported last, since that is in its condition
-/// `Ready`.
+/// Ends a drain or a cordon. The node then shows the state that its agent reported last, because heartbeats keep the
+/// Node's condition `Ready` up to date during a drain, and the state is derived from that condition.
 pub(crate) async fn uncordon(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
     change(call, cluster, id, node_report::uncordon).await
 }

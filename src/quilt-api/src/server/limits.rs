@@ -42,7 +42,8 @@ pub(super) async fn admit(
         Credential::Tenant => {
             let identity = call.check(|view| call.tenant(view)).await?.identity();
             limits.identify(&identity, "", Purpose::Other).await?;
-            // An apply is counted by `admit_body`, because it may be a dry run.
+            // An apply is counted later, by `admit_body`. Only its body says whether it is a dry run, which counts as a
+            // read.
             if let Some(class) = class
                 && *route != Route::Apply
                 && limits.apply_to(None)
@@ -63,8 +64,9 @@ pub(super) async fn admit(
     Ok(Permit::default())
 }
 
-/// Whether a route waits for the object storage bucket that holds volume backups. Such a route takes no seat, because a
-/// slow bucket would keep all other requests of its user waiting.
+/// Whether a route waits for the object storage bucket that holds volume backups. Such a route takes no seat.
+/// Otherwise, while the bucket is slow, these requests could occupy all seats of their sender, whose other requests
+/// would have to wait.
 const fn waits_for_bucket(route: &Route<'_>) -> bool {
     matches!(route, Route::VolumeBackups { .. } | Route::UndeleteBackups { .. } | Route::EraseBackups { .. })
 }
@@ -82,9 +84,8 @@ async fn admit_node(
     let limits = &call.api.limits;
     let purpose = if verb == AgentVerb::Heartbeat { Purpose::Heartbeat } else { Purpose::Other };
 
-    // Skip the check of the token for a usual heartbeat, which comes from a node whose last heartbeat was accepted, so
-    // its token was valid a few seconds ago. The token is checked later, in one batch with the heartbeats of many other
-    // nodes.
+    // A *usual* heartbeat has the token with which its node's last heartbeat was accepted, a few seconds ago. So skip
+    // the check of the token here. It is checked later, in one batch with the heartbeats of many other nodes.
     if quilt.is_usual_heartbeat(call, route, parts) {
         return limits.identify_agent(cluster, purpose).await;
     }

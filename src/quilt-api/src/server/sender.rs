@@ -41,7 +41,8 @@ pub(super) fn with_credential_hint(problem: Problem, path: &str) -> Problem {
 }
 
 /// Identifies a request with an idempotency key. The sender of a join token or a node token is identified by the
-/// token's digest and is not authenticated here, because the first request may have used up the token.
+/// token's digest and is not authenticated here. The first request may have used up the token, and its repetition must
+/// still get the recorded reply.
 pub(super) async fn identify(
     call: &Call<'_>,
     route: &Route<'_>,
@@ -59,8 +60,8 @@ pub(super) async fn identify(
         Credential::JoinToken => token("join", JOIN_TOKEN_HEADER)?,
         Credential::NodeToken => token("node", NODE_TOKEN_HEADER)?,
         Credential::AdminKey => {
-            // A short-lived admin key must not get the recorded replies to other admin keys, because those replies can
-            // contain newly created keys.
+            // Admin keys share one principal, and so can get each other's recorded replies. Those replies can contain
+            // newly created keys that outlive a short-lived admin key, so such a key is a principal of its own.
             let (key, _) = call.check(|view| call.admin_key(view)).await?;
             if key.bound.is_some() { format!("operator:{}", key.id) } else { "operator".to_owned() }
         }

@@ -35,8 +35,8 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// the tenant is undeleted. No backups are purged without it.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PurgeOrder {
-    /// The epoch in which the tenant was deleted. A control plane that is restored from a backup cannot know whether
-    /// the tenant was undeleted after that backup was made.
+    /// The epoch in which the tenant was deleted. Its backups are purged only in that epoch, because a control plane
+    /// that is restored from a backup cannot know whether the tenant was undeleted after that backup was made.
     epoch: u64,
     /// When the tenant was created, in Unix seconds.
     #[serde(default)]
@@ -57,8 +57,9 @@ impl PurgeOrder {
         Ok(typed_record(view, &Self::key(tenant)?)?.map(|(order, _)| order))
     }
 
-    /// Whether the tenant is older than `epoch`, so that the control plane from whose backup this one was restored may
-    /// still have the tenant. An epoch is identified by the time of its restore in microseconds, or by 0.
+    /// Whether the tenant was created before `epoch` began. The tenant then came with the restored backup. The control
+    /// plane that made this backup may still run with the same bucket, and still have the tenant. An epoch is
+    /// identified by the time of its restore in microseconds, or by 0.
     pub(crate) const fn is_inherited(&self, epoch: u64) -> bool {
         self.epoch != epoch || self.created_at.saturating_mul(1_000_000) < epoch
     }

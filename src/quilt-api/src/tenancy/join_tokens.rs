@@ -104,8 +104,8 @@ pub(crate) async fn revoke(call: &Call<'_>, cluster: &str, token_id: &str) -> Re
         let found = read_all(call.replica(), view, cluster)?.into_iter().find(|(_, token)| token.token_id == token_id);
         let (key, _) = found.ok_or_else(|| refuse::not_found("join token"))?;
 
-        // Require only that the token exists, at any revision. Each join changes its record, so nodes that keep joining
-        // could otherwise delay the revocation.
+        // Require only that the token exists, at any revision. Each join changes the token's record, so a precondition
+        // on its revision could fail again and again while nodes keep joining.
         compares.push(Compare::exists(&key));
         Ok(WritePlan::commit(compares, vec![Op::delete(&key)], ()))
     })

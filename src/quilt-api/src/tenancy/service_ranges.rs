@@ -1,5 +1,6 @@
 //! Chooses the Service CIDR of a new cluster. Pods reach the API at the first address of this range, so that address
-//! goes into the certificate of every replica. That limits the number of different ranges.
+//! goes into the certificate of every replica. To keep the certificates small, the number of different ranges is
+//! limited.
 
 use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::cidr::{Ipv4Block, SERVICE_PREFIXES};

@@ -26,8 +26,8 @@ async fn kubernetes(plane: &Plane, key: &str, method: &str, path: &str, body: &V
     answer.expect("an answer").status().as_u16()
 }
 
-/// Scripts revoke the first key of a list as the oldest, so the order has to be right even for keys that were created
-/// in the same second.
+/// Scripts that revoke the oldest key take the first one of the list, so the order has to be right even for keys that
+/// were created in the same second.
 #[tokio::test]
 async fn keys_and_tenants_are_listed_in_the_order_of_their_creation() {
     let plane = Plane::start().await;

@@ -228,7 +228,8 @@ async fn heartbeats_and_drain() {
     }
     assert_eq!(plane.view().await.revision(), before, "an unchanged heartbeat is no write");
 
-    // A heartbeat that changes something also updates `lastHeartbeatTime` in the Node, which a new leader uses.
+    // A heartbeat that changes something also updates `lastHeartbeatTime` in the Node. A new leader, which has received
+    // no heartbeats yet, sees by that time that the agent is alive.
     let stored = async || NODES.by_uid(&plane.view().await, &id, &node.id).expect("read").expect("node").value;
     let mut silent = stored().await;
     silent["status"]["conditions"][0]["lastHeartbeatTime"] = json!("2026-01-01T00:00:00Z");

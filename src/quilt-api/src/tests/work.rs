@@ -44,8 +44,8 @@ async fn cost_is_independent_of_other_nodes() {
     let (node, pods) = busy_node(&plane, &cluster).await;
 
     let costs = async |state: &str| {
-        // The first request after changes on other nodes updates the replica's in-memory index of Pods, so it is not
-        // measured.
+        // This poll is not measured, because the first request after changes on other nodes also parses the changed
+        // Pods, to update the replica's in-memory index of Pods.
         plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
         parsed_objects::take();
         let list = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);

@@ -51,8 +51,9 @@ pub(super) struct Account {
     bytes: i64,
     /// The sum of all files that were ever added.
     added_bytes: i64,
-    /// The size when a file first went beyond the budget, or the lowest size since. The reserve begins there, so that a
-    /// tenant whose budget was lowered can prune too.
+    /// The size when a file first went beyond the budget, or the lowest size since. The reserve is counted from this
+    /// size and not from the budget. Otherwise a tenant whose budget was lowered far below its size would have no
+    /// reserve left, and could not prune.
     baseline: Option<i64>,
     /// When the bucket was last measured, in Unix milliseconds.
     pub(super) measured_at_ms: Option<u64>,
@@ -262,10 +263,11 @@ pub(super) async fn measure(
         measured += bytes;
     }
 
-    // If an earlier epoch (this control plane before a restore) has had the tenant, a budget applied there already, so
-    // the tenant gets no exemption below. The restored account lacks the files that were added after the control plane
-    // was backed up. They must not be mistaken for files from before budgets existed, which can exempt a tenant from
-    // its limit.
+    // The first measurement assumes that files which are missing from the account are older than budgets, and such
+    // files can exempt the tenant from its limit (see `exempt_earlier_backups`). But after a restore of the control
+    // plane, the restored account also lacks the files that were added since the control plane was backed up. So the
+    // tenant gets no exemption if the bucket has a note that an earlier *epoch* (this control plane before a restore)
+    // has had the tenant: a budget applied there already.
     let had_budget = notes::list_epochs(store, tenant).await?.iter().any(|other| *other < epoch);
     let plan = |view: &View| {
         let account = Account::read(view, tenant)?;

@@ -18,8 +18,9 @@ use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::NAMESPACES;
 use quilt_raft::View;
 
-/// The directory to which deleted files are moved. Its name sorts after all of restic's directories, so a listing that
-/// measures a repository still finds a file that is moved here meanwhile.
+/// The directory to which deleted files are moved. The size of a repository is measured by listing its files in the
+/// order of their paths, and this name sorts after all of restic's directories. So the listing still finds a file that
+/// is moved here meanwhile.
 pub(super) const TRASH: &str = "trash";
 pub(super) const CATALOG: &str = "catalog";
 /// The number of whole days for which a deleted file is kept.

@@ -97,8 +97,9 @@ impl CatalogReader<'_> {
         let check = catalog::read_check(self.store, path).await?;
         let of_copies: HashSet<_> = self.lineage.find_backups_of_copies(&snapshots).into_iter().collect();
 
-        // Backups of release 0.4.0 have no entry in the catalog, which records the time of each backup. So their restic
-        // snapshot files are decrypted instead.
+        // The time of a backup normally comes from its entry in the *catalog*, which replicas write into the bucket.
+        // Release 0.4.0 wrote no entries, so for its backups the time is read from restic's encrypted snapshot files
+        // instead.
         let unlisted = snapshots.values().filter(|snapshot| snapshot.entry.is_none());
         let unlisted: Vec<_> = unlisted.map(|snapshot| snapshot.path.as_str()).collect();
         let mut decrypted = self.backups.snapshots.read(self.store, path, &self.password, &unlisted).await?.into_iter();

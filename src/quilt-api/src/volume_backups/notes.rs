@@ -1,7 +1,8 @@
 //! [`Note`]: small files in the bucket by which control planes keep each other from deleting volume backups.
 //!
 //! A restored control plane has the tenants and the bucket of its original, in a new *epoch*, and both may run. A note
-//! can only prevent a deletion: release 0.4.0 writes none, so a missing note proves nothing.
+//! can prevent a deletion, but its absence alone never permits one: a control plane of release 0.4.0 may use the
+//! backups although it writes no notes.
 
 use futures::TryStreamExt;
 use quilt_kube_api::http::problem::Problem;

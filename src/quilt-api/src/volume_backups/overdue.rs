@@ -41,7 +41,8 @@ struct ClusterSurvey {
     queue: Vec<Key>,
     queued_upto: Option<Revision>,
     queued_at: u64,
-    /// All changes up to this time are read. Ages are taken at this time, since a later backup may still be in the queue.
+    /// All changes up to this time are read. The ages of backups are computed at this time and not now, since the
+    /// report of a later backup may still be unread in the queue.
     complete_at: Option<u64>,
     /// Since this time, the cluster's nodes could report without a break.
     served_since: u64,
@@ -168,8 +169,9 @@ impl ClusterSurvey {
             return Ok(());
         };
 
-        // A claim that the first pass finds may have been waiting for any time, so only later claims get a grace
-        // period.
+        // After the first pass over the cluster, a claim that is new to the survey has only just asked for backups, and
+        // gets a grace period. A claim that the first pass finds gets none, because it may have been waiting for any
+        // time.
         if self.complete_at.is_some() {
             claim.continue_from(self.claims.get(&key), now);
         }

@@ -91,8 +91,9 @@ impl Policy {
         let whole = || "1/1".to_owned();
 
         if let Some((verb, request)) = &self.request {
-            // A task that a user has requested is due at the time when the last requested task ended. So a series of
-            // requests cannot keep the node's other claims waiting, whose tasks have been due for longer.
+            // A node gets its tasks in the order in which they became due. A task that a user has requested is due at
+            // the time when the claim's last requested task ended. So a series of requests cannot keep the node's other
+            // claims waiting, whose tasks have been due for longer.
             let at = status.answer.as_ref().map_or(0, |(_, last)| last.at.min(now));
             return Some((at, BackupTask { request: Some(request.clone()), ..task(*verb, whole()) }));
         }
@@ -155,7 +156,8 @@ mod tests {
         assert!(!read(&json!({BACKUP_EVERY: "off"}), &class).is_wanted());
     }
 
-    /// The task fails at once, so that nothing is pruned by a number that the user has not meant.
+    /// An invalid annotation gives a task that is due at once and carries an error. The node fails such a task, so it
+    /// does not prune backups by a default that the user has not meant.
     #[test]
     fn an_invalid_annotation_fails_at_once() {
         let done = Outcome { at: NOW, ..Outcome::default() };

@@ -70,8 +70,9 @@ pub(crate) async fn undelete(
     if let Some(tenant) = &access.tenant
         && total.files > 0
     {
-        // Add the files to the recorded size of the tenant's backups before measuring the bucket again, because a
-        // concurrent measurement may have missed them.
+        // The size of the tenant's backups is recorded in an *account*, which a measurement of the bucket overwrites. A
+        // concurrent measurement may have missed the undeleted files, but it keeps what is added to the account while
+        // it runs. So add the files before measuring again.
         account::adjust(call.api, tenant, total.counted_bytes).await?;
         account::measure(call.api, store, tenant, backups.epoch, call.replica().wall_ms()).await?;
     }
@@ -92,7 +93,9 @@ async fn undelete_file(
         store.copy(path.clone(), original).await?;
     }
 
-    // A recent copy stays in the trash: a node's request may have just made it, and be about to delete the original.
+    // A node deletes a file by copying it to the trash and then deleting the original. If the copy is recent, such a
+    // request may be between the two steps, and the copy would soon be the only one. So a recent copy stays in the
+    // trash.
     if Day::from_trash_path(trash).is_some_and(|day| day.is_closed(today)) {
         store.delete(path).await?;
     }
@@ -134,8 +137,9 @@ pub(crate) async fn erase(
         directories.extend(rest);
     }
 
-    // The cluster's directory has files that record which namespace owns each subdirectory. They are needed for as long
-    // as the cluster can have namespaces, so the whole directory is erased only after that.
+    // Namespaces can be deleted and created again under the same name, so the cluster's directory has files that record
+    // which namespace owns each subdirectory. Those files are needed while the cluster exists or can be undeleted, so
+    // the whole directory is erased only after that.
     let is_stored = match &access.tenant {
         Some(tenant) => backup_records::is_cluster_stored(&call.replica().own_view(), tenant, cluster)?,
         None => false,

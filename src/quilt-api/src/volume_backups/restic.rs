@@ -96,8 +96,9 @@ impl RequestedRepository {
             return Err(conflict("the claim asks for no backups"));
         };
 
-        // The controller never copies a namespace from a ConfigMap into the source, so only a user who may write
-        // PersistentVolumes can name one.
+        // The source is an annotation of the volume, and can name another namespace without a grant. That is safe
+        // because only a user who may write PersistentVolumes can set this field. Other users ask for a restore with a
+        // ConfigMap, and the controller that turns the ConfigMap into the source never copies a namespace from it.
         let namespace =
             Namespace::find(view, cluster, source.namespace.as_deref().unwrap_or_else(|| claim.namespace()))?;
         let namespace =
@@ -155,7 +156,7 @@ pub(crate) async fn serve(
 
     match (parts.method.as_str(), file) {
         ("GET", "password") => return Ok(Response::new(keys.derive_password(&target.cluster).into())),
-        // A bucket has no directories to create.
+        // restic sends this request to create the directories of a repository. A bucket needs none, so nothing is done.
         ("POST", "") => return Ok(Response::default()),
         _ => {}
     }
@@ -406,7 +407,8 @@ impl FileRequest {
 
     /// Makes the last checks before a file appears, and counts it.
     async fn accept_file(&self, upload: &mut Upload<'_>, repository: &str) -> Result<(), Problem> {
-        // All files but `config` have the hash of their content as their name, so none is replaced by another.
+        // All files but `config` have the hash of their content as their name. Checking the hash keeps a node from
+        // overwriting a file with other content.
         if let Some((_, name)) = self.file.split_once('/') {
             upload.check_hash(name)?;
         }

@@ -184,8 +184,9 @@ impl<'a> Selection<'a> {
                 let mut parents = list_trash(store, &repository).await?;
                 parents.push(repository);
 
-                // Only release 0.4.0 wrote backups without a catalog entry, which has the time. Such a backup is older
-                // than all backups in the directory of a later namespace with the same name.
+                // The time of a backup is in its catalog entry. Only release 0.4.0 wrote backups without one, and it
+                // had no separate directories for later namespaces with the same name. So such a backup is older than
+                // all backups in those directories, and gets the time 0.
                 let snapshots = catalog::list_snapshots(store, parents).await?.into_values();
                 let newest = snapshots.map(|snapshot| snapshot.entry.map_or(0, |entry| entry.taken_at_ms)).max();
                 last = last.max((newest, directory.clone()));

@@ -86,7 +86,8 @@ impl SnapshotReader {
             if opened.is_none() {
                 opened = Some(self.open_repository(store, repository, password).await?);
             }
-            // Nothing is cached without the key or the file, because both may still be on their way into the bucket.
+            // If the key or the snapshot file is missing, that result is not cached, because a node may still be
+            // uploading it.
             let content = read_small_file(store, path).await?;
             let Some((key, content)) = opened.flatten().zip(content) else {
                 all.push(None);

@@ -82,7 +82,8 @@ impl SweepJob {
     pub(crate) const ALL: [Self; 4] = [Self::WriteNotes, Self::PresumeOwners, Self::ExpireAndMeasure, Self::Purge];
 }
 
-/// What this leader has done of a job in the current hour. It is not stored, so a restored control plane begins at once.
+/// What this leader has done of a job in the current hour. It is kept only in memory, so a new leader, or a restored
+/// control plane, runs the job at once and does not wait for the end of the hour.
 #[derive(Default)]
 pub(crate) struct SweepSchedule {
     began_at_ms: Option<u64>,
@@ -134,8 +135,9 @@ impl Sweep<'_> {
             *schedule = SweepSchedule { began_at_ms: Some(self.now_ms), ..SweepSchedule::default() };
         }
 
-        // Each job itself records in the replicated state which clusters have backups in the bucket. Otherwise it could
-        // finish a tenant for this hour before all the tenant's clusters are recorded.
+        // The jobs work on the clusters that the replicated state records as having backups, and the bucket can have
+        // more (see `record_earlier_clusters`). Each job records the missing clusters itself. If it left that to
+        // another job, it could finish a tenant for this hour before all the tenant's clusters are recorded.
         let lacks_clusters = job != SweepJob::Purge && !schedule.has_recorded_clusters;
         let mut outcome = Ok(());
         if lacks_clusters && !self.must_wait(schedule.recording_failed_at_ms) {
@@ -248,7 +250,8 @@ impl Sweep<'_> {
     }
 
     /// Deletes the expired trash of all repositories. If a file cannot be deleted, the rest of its repository's trash
-    /// stays, since the file may refer to it. Other repositories go on.
+    /// stays, since the file may refer to other files there, and would be useless without them after an undelete. Other
+    /// repositories go on.
     async fn expire_trash(self, tenant: &str, clusters: &[String]) -> Result<SweepProgress, Problem> {
         let mut files_left = FILES_PER_ROUND;
         let mut failures = 0;
@@ -318,10 +321,11 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// Gives each directory of release 0.4.0 to the namespace that has its name now, for this epoch.
+    /// Records an owner for each directory that release 0.4.0 has written: the namespace that now has the directory's
+    /// name. That record is valid only in this epoch.
     ///
-    /// Until that is recorded, a new namespace with that name would get the directory. So a failure with one directory
-    /// does not keep the other directories waiting.
+    /// Until it exists, a namespace that is deleted and created again under that name would get the backups of its
+    /// predecessor. The work is therefore urgent, and after a failure with one directory it goes on with the others.
     async fn presume_earlier_owners(self, tenant: &str) -> Result<SweepProgress, Problem> {
         let mut directories = self.list_plain_directories(tenant).await?;
         self.rotate(&mut directories);
@@ -407,8 +411,9 @@ impl Sweep<'_> {
             tracing::info!(tenant, clusters, "purged the backups of a deleted tenant");
         }
 
-        // An upload that was accepted just before the tenant's deletion may still add its file. So the records stay
-        // until a later pass has deleted the files again.
+        // An upload that was accepted just before the tenant's deletion may still add its file. So the tenant's records
+        // in the replicated state, without which no round would look at its files again, stay until a round at least an
+        // hour after the deletion has deleted the files.
         if self.is_due(Some(order.ordered_at_ms)) {
             for cluster in recorded {
                 backup_records::delete_record(self.api, &record_key(BACKED_UP_CLUSTERS, tenant, &cluster)?).await?;

@@ -76,9 +76,10 @@ fn plan_tasks(view: &View, agent: Agent, names: &[&str], now_ms: u64) -> Result<
 
         let status = VolumeStatus::read(&volume.value);
         if let Some((at, task)) = read_policy(view, &claim)?.plan(&status, volume.created_at(), now_ms / 1_000) {
-            // A claim is created again whenever it gets another volume. So if the claim has no backup since its
-            // creation, restic locks on its backups may be left from its former volume, and the node is told to clear
-            // them.
+            // The backups belong to the claim's name, and outlast a change of its volume. The node of a former volume
+            // may have left restic locks on them, which it can no longer remove. A claim gets another volume only by
+            // being created again, so such locks are possible while the claim has had no backup since its creation.
+            // Until then the node is told to clear them.
             let clears_locks = status.backed_up_at.is_none_or(|backed_up_at| backed_up_at <= claim.created_at());
             let volume = (*name).to_owned();
             tasks.push((
@@ -123,8 +124,8 @@ pub(crate) async fn list(
         let agent = call.agent(view, cluster, node)?;
         let refusal = check_tenant_is_active(view, &agent.entry.cluster.tenant_id).err();
         let mut planned = plan_tasks(view, agent, &names, now_ms)?;
-        // The tasks of an inactive tenant get an error. The node then reports the cause, and pauses no application for
-        // a backup that cannot be stored.
+        // A disabled or deleted tenant cannot store backups, so its tasks get an error, which the node only reports.
+        // Otherwise the node would begin the backup, for which it may pause the application.
         if let Some(refusal) = refusal
             && call.replica().is_active(Feature::BackupBudgets)
         {
@@ -142,7 +143,8 @@ pub(crate) async fn list(
     if wait > 0 {
         tokio::select! {
             _ = wait_for_change(call.replica(), &planned.node, &planned.dependencies, planned.revision) => {
-                // Say at once that a volume has gone, because the next poll would wait first.
+                // If the change has removed a volume, report that in this response. The node's next poll would find no
+                // task and wait, so the node would learn of it only after that wait.
                 unknown = plan(&call.replica().own_view()).map_or(unknown, |changed| changed.unknown);
             }
             () = tokio::time::sleep(Duration::from_secs(wait)) => {}

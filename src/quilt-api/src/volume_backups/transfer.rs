@@ -48,8 +48,8 @@ const REQUEST_BYTES: usize = 1 << 20;
 const PART_BYTES: usize = 5 << 20;
 const BLOCK_BYTES: usize = 32 << 10;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
-/// A transfer ends when [`STEP_BYTES`] take longer than this. Single bytes do not count as progress, since they could
-/// hold memory for ever.
+/// A transfer ends when [`STEP_BYTES`] take longer than this. Single bytes do not count as progress, since a client
+/// that sends one now and then could hold its memory for ever.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const STEP_BYTES: usize = 256 << 10;
 

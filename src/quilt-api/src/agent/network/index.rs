@@ -28,7 +28,8 @@ use crate::response::reply::is_known;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// The kinds in the index. In this order, building the index renders each Service only once.
+/// The kinds in the index, in the order in which they are read to build it. A Service is rendered again for each of its
+/// EndpointSlices that is added after it, so the slices come first.
 const KINDS: [ResourceKind; 6] = [NODES, ENDPOINT_SLICES, SERVICES, NAMESPACES, PODS, NETWORK_POLICIES];
 
 #[derive(Debug, Default)]
@@ -104,8 +105,8 @@ impl Network {
         let changes = Changes { of_cluster: self.changed.subscribe(), of_node: own.changed.subscribe(), follower };
 
         let journals = [&self.nodes, &self.services.journal, &own.journal];
-        // The tag is salted, so that it matches nothing if it comes from another node (such as an earlier one of this
-        // agent), another zone, or other DNS settings.
+        // The tag is salted with the node's uid, its zone and the DNS settings. So an agent gets the whole document if
+        // one of them has changed since its last poll. The uid changes when the agent registers again as a new node.
         let zone = self.zones.get(node).map_or("", String::as_str);
         let salt = hash(&format!("{}{zone}", agent.node.uid())) ^ self.dns.as_ref().map_or(0, |(_, hash)| *hash);
         let zone = if zone.is_empty() { String::new() } else { format!(r#""zone":{},"#, Value::from(zone)) };
@@ -205,7 +206,8 @@ impl Index for Network {
     }
 }
 
-/// Returns the route to a node's Pods. `None` for a node that is being deleted, since its subnet is free.
+/// Returns the route to a node's Pods. `None` for a node that is being deleted, since its subnet is free and may be
+/// given to another node.
 fn route(node: &StoredObject) -> Option<NodeRoute> {
     if node.is_terminating() {
         return None;

@@ -68,8 +68,8 @@ pub(crate) async fn get(
             break;
         }
 
-        // The local state may be stale, so an error on it may be wrong. End the wait: the next poll uses a linearizable
-        // view.
+        // This view of the local state may be stale, so authentication may fail on it although the token is valid. In
+        // that case only end the wait: the agent's next poll is checked on a linearizable view.
         let view = call.replica().read(Consistency::Stale, VIEW_TIMEOUT).await?;
         let Ok((view, agent)) = authenticate(&view) else { break };
         current = answer(agents, call, view, agent).await?;
@@ -108,8 +108,8 @@ async fn with_index<T: Send + 'static>(
 
 /// Waits until the answer may have changed. Returns `false` if changes may have been missed.
 ///
-/// One of the waiting polls keeps the index up to date, and the index wakes the polls that a change concerns. So a
-/// status update of a Pod or a Node costs the same however many nodes wait.
+/// Only one of the waiting polls watches the store and keeps the index up to date, and the index wakes the polls that a
+/// change concerns. So a status update of a Pod or a Node is processed once, however many nodes wait.
 async fn wait_for_change(agents: &AgentState, api: &Api, cluster: &str, changes: &mut Changes) -> bool {
     let Changes { of_cluster, of_node, follower } = changes;
     let follow = async {

@@ -1,9 +1,10 @@
 //! Detects two hosts that act as one node, such as a virtual machine and its copy.
 //!
-//! A host chooses a new ID when it boots, and so does a copy. So a new ID may come from a mere reboot, and is accepted.
-//! It belongs to a copy only if an earlier host is still alive. A plain heartbeat of the earlier host does not prove
-//! that, since the heartbeat may be an old one that has waited in a replica that hung. So that heartbeat is refused,
-//! and the earlier host proves that it is alive by repeating it with `is_alive`.
+//! A host chooses a new ID when it boots, and sends it with its heartbeats. A copy also has a new ID, and so cannot be
+//! told from a reboot at first. So a new ID is accepted, and belongs to a copy only if the host with an earlier ID is
+//! still alive. A plain heartbeat of the earlier host does not prove that, since the heartbeat may be from before a
+//! reboot and have waited in a replica that hung. So that heartbeat is refused, and the earlier host proves that it is
+//! alive by repeating it with `is_alive`.
 //!
 //! Two annotations of the Node list the accepted IDs, the current one last, and the refused IDs.
 

@@ -1,8 +1,9 @@
 //! Merges the labels and taints that an agent reports with those that users have set on its Node.
 //!
 //! An annotation holds the last accepted report. A label or taint is the agent's *own* while the Node has it with that
-//! reported value. A report about a label or taint that a user has set is not accepted, so that the agent cannot take
-//! it over by repeating it. A *restricted* label is one that Kubernetes does not let a kubelet set.
+//! reported value, and the agent may change only its own. A report about a label or taint that a user has set is not
+//! accepted. Otherwise the agent could report the user's value, which would make the label its own, and then change it.
+//! A *restricted* label is one that Kubernetes does not let a kubelet set.
 
 use quilt_api_types::Strings;
 use quilt_api_types::service::ErrorDetails;

@@ -222,8 +222,9 @@ impl Report<'_> {
             || (derived.is_before_running() && self.state.is_before_running())
             // While a container waits for a restart, the agent may report how it ended.
             || (self.state.is_end() && phase == "Running" && derived != PlacementState::Running)
-            // If the agent reported `stopped` or `failed` for a terminating Pod, the Pod would be removed before its
-            // last container has stopped. So `running` is accepted while any container runs.
+            // One container of a terminating Pod may have failed while another still runs, and the status then means
+            // `failed`. But a report of `stopped` or `failed` removes a terminating Pod, which must wait for its last
+            // container. So `running` is accepted while any container runs.
             || (is_terminating && self.state == PlacementState::Running && phase == "Running" && has_running_container(&status));
         if is_consistent {
             return Ok(());

@@ -71,8 +71,8 @@ async fn change(call: &Call<'_>, tenant: &str, edit: impl Fn(&mut TenantPolicy))
     };
 
     call.api.budgets.wait_for_count().await;
-    // Repeat the write until it finds nothing to change, because a cluster may have been created after `plan` read the
-    // clusters and before its transaction was committed.
+    // Repeat the write until it finds nothing to change. One transaction changes at most `CLUSTERS_AT_ONCE` clusters,
+    // and it misses a cluster that is created with the old floor after `plan` has read the clusters.
     loop {
         if let Some(tenant) = call.write(&plan).await?.answer {
             return Ok(Reply::ok(&tenant));

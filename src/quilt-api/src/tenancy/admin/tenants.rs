@@ -63,8 +63,8 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
     .await
 }
 
-/// Shows a tenant to itself, with its budget and usage. An API key of any role may ask, because once the tenant's
-/// storage budget is used up, the writes of all its keys are refused.
+/// Shows a tenant to itself, with its budget and usage. Once the tenant's storage budget is used up, the writes of all
+/// its keys are refused. An API key of any role may ask, so that each user can find out why.
 pub(crate) async fn show_own(call: &Call<'_>) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
     call.api.budgets.wait_for_count().await;

@@ -14,8 +14,8 @@ use crate::response::refuse;
 
 pub(super) const KEPT_SECS: u64 = 24 * 3600;
 
-/// The stored form of a deleted cluster. It has no top-level field `tenant_id`, so it does not count against any
-/// tenant's storage budget.
+/// The stored form of a deleted cluster. A record like this counts against the storage budget of the tenant in its
+/// top-level field `tenant_id`. This one has no such field, so it counts against no budget.
 #[derive(Serialize, Deserialize)]
 pub(super) struct KeptCluster {
     pub(super) cluster: Cluster,
@@ -31,8 +31,8 @@ pub(super) struct Kept<T> {
     revision: Revision,
     pub(super) value: T,
     /// When the record expires, in Unix seconds. The expiry is stored in cluster time, the clock that leaders stamp on
-    /// log entries. So this value becomes later if that clock has stood still, as it does between a backup and its
-    /// restore.
+    /// log entries, and this value is the current time plus the cluster time that is left. So it becomes later if that
+    /// clock has stood still, as it does between a backup and its restore.
     pub(super) until: u64,
 }
 

@@ -85,7 +85,8 @@ impl Expiring {
 
         for cluster in &self.clusters {
             if cluster.expiry.is_some_and(|expiry| expiry.cluster_ms <= now_ms) {
-                // On a full disk the cluster cannot be kept, so it is deleted for good.
+                // Keeping the cluster for an undelete stores a new record, which a full disk refuses. In that case the
+                // cluster is deleted for good.
                 match delete_expired(api, cluster, Some(api.replica.wall_ms() / 1000)).await {
                     Err(problem) if problem.is_disk_full() => delete_expired(api, cluster, None).await?,
                     other => other?,
@@ -136,7 +137,8 @@ pub(crate) async fn shrink_kept(api: &Api, bytes_max: i64) -> Result<(), Problem
     Ok(())
 }
 
-/// Drops the data of the clusters that are deleted for good in `view`, which may be of any age.
+/// Drops the data of the clusters that are deleted for good in `view`. Such a deletion is final, so `view` may be of
+/// any age.
 pub(crate) async fn finish_drops(replica: &Replica, view: &View) -> Result<(), Problem> {
     let kept = view.revisions(&kept::prefix(DELETED_CLUSTERS)?)?;
     let kept: HashSet<&str> = kept.iter().map(|(key, _)| key.parts().name).collect();

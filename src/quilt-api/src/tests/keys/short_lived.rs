@@ -57,9 +57,9 @@ async fn what_a_short_lived_credential_creates_ends_with_it() {
     }
 }
 
-/// A key that does not expire creates keys that outlive it, so that it can be replaced. A tenant token cannot get those
-/// keys by repeating the request with the same idempotency key. A chain of short-lived keys, each created by the one
-/// before, has a maximum length.
+/// A key that does not expire creates keys that outlive it, so that a user can create a new key with the old one and
+/// then revoke the old one. A tenant token cannot get those keys by repeating the request with the same idempotency
+/// key. A chain of short-lived keys, each created by the one before, has a maximum length.
 #[tokio::test]
 async fn only_a_lasting_key_creates_lasting_keys() {
     let plane = Plane::start().await;

@@ -57,7 +57,8 @@ async fn a_key_of_a_secret_is_removed_whoever_has_created_it() {
         world.apply_one(&secret(&["new", "old"])).await;
         world.apply_one(&secret(&["new"])).await;
 
-        // A plain create records no applied fields, so the key `first` then stays.
+        // An apply removes only fields that an earlier apply has set. `kubectl create` is no apply, so the key `first`
+        // that it has set stays.
         let expected = ["first", "new", "patched"];
         assert_eq!(world.keys_of_secret().await, expected[usize::from(tool != "kubectl-create")..], "{tool}");
         assert!(world.object(SECRET).await["metadata"]["annotations"][LAST_APPLIED].is_null());
