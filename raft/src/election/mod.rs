@@ -14,7 +14,8 @@
 //! be appended.
 //!
 //! - [`delays`], [`lease`] and [`campaign`]: the follower's side. [`reset`] elects at once when the leader's process
-//!   has ended, and [`priority`] lets fitter replicas go first.
+//!   has ended. With [`priority`], a replica lets the others start an election first if its disk is slow or short of
+//!   space, or if it cannot reach a majority.
 //! - [`heartbeat`]: the leader's side.
 //! - [`role`] and [`leadership`]: publish the result to the layers above.
 
