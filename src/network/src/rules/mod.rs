@@ -1,8 +1,10 @@
 //! [`Rules`] computes the nftables table `ip quilt` from the cluster's network and the node's Pods. It does no IO.
 //!
 //! A *frontend* is an address, protocol and port that clients connect to. Services, host ports and the agent make
-//! *claims* on frontends, each with a *target* that says where the connections go. If claims collide, the one with the
-//! first *rank* wins.
+//! *claims* on frontends, each with a *target* that says where the connections go. If claims collide, their *rank*
+//! decides. From the strongest to the weakest, the ranks are: the address of the Kubernetes API, a cluster IP, the
+//! address of the cluster's DNS, a host port, a node port, a load balancer's address, an external IP, and a host port
+//! on an address that the host may not have.
 //!
 //! The cost of a change grows only with the Services and Pods that it touches. Only addresses, numbers and the
 //! validated name of the bridge become text for `nft`.
