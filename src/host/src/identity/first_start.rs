@@ -1,5 +1,5 @@
 //! Creates the first objects of a new control plane, on its first leader: the tenant and the cluster `default`, and the
-//! hashes of the first keys.
+//! hashes of the first keys. Every control plane has that cluster, so it is called the *built-in cluster*.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub struct FirstObjects {
     pub ranges: Ranges,
 }
 
-/// The address ranges of the built-in cluster, from `--pod-cidr` and `--service-cidr`.
+/// The address ranges of the built-in cluster `default`, from `--pod-cidr` and `--service-cidr`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ranges {
     pub pods: Option<Ipv4Block>,
