@@ -88,7 +88,8 @@ pub const REASONS_OF_NODES: [&str; 47] = [
     "SupplementalGroupsPolicyNotSupported",
     // Not a kubelet's reason: the node's runtime ignores a field of the Pod.
     "Unsupported",
-    // Not a kubelet's reasons either: they concern the directory of a PersistentVolumeClaim.
+    // A kubelet does not use these two reasons either. They warn that the files of a PersistentVolumeClaim exceed the
+    // claim's size, and that the disk with those files is almost full.
     "ClaimOverSize",
     "DiskAlmostFull",
 ];
