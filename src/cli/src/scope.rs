@@ -69,8 +69,9 @@ impl Scope {
         Ok((found, TenantCluster { id, session, connection }))
     }
 
-    /// Chooses the cluster that `--cluster` names among `all`. `owner` begins the sentence of an error, as in `the
-    /// backup has`.
+    /// Chooses the cluster that `--cluster` names among `all`. If no cluster or several match, the error message begins
+    /// with `owner`, which says where `all` comes from. For example, `the backup has` gives "the backup has no
+    /// cluster".
     pub(crate) fn choose(&self, all: &[Cluster], owner: &str) -> anyhow::Result<Cluster> {
         let word = self.cluster.as_ref();
         if let Some(found) = all.iter().find(|cluster| Some(&cluster.id) == word) {

@@ -20,7 +20,7 @@ use crate::format::{Output, resource};
 use crate::history::field_lines;
 use crate::scope::{Scope, TenantCluster};
 
-/// Which files to send, and as what.
+/// The flags that `apply` and `diff` share: which files to read, and how their objects are applied.
 #[derive(Debug, clap::Args)]
 struct Files {
     /// File with Kubernetes objects in YAML or JSON, or a directory of such files; repeatable. - is standard input.
