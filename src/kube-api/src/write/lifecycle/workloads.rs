@@ -21,7 +21,8 @@ const POD_PREFIX_BYTES_MAX: usize = 57;
 /// The room for the rest of the status, and for metadata that is added later.
 const MARGIN_BYTES: usize = 8 << 10;
 
-/// Checks the size of the workload, and sets the time of its last change. Allocates nothing.
+/// Checks the size of the workload, and sets the time of its last change. This is the step of a write in which other
+/// kinds reserve addresses and ports. A Workload needs none, so the returned `Claims` are empty.
 pub(super) fn allocate(
     context: &AllocationContext<'_>,
     old: Option<&Value>,
