@@ -107,7 +107,8 @@ fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &Reconcil
         json!({"type": "Ready", "status": status, "reason": reason, "message": message, "lastTransitionTime": now});
     let is_changed = condition::set(&mut range.value, ready);
     if is_changed || !is_kept {
-        // A range is ready only if its finalizer protects the addresses that it hands out.
+        // Write the finalizer and the condition together or not at all: a ServiceCIDR may be ready only if its
+        // finalizer protects the addresses that it hands out.
         let group = plan.begin_group();
         plan.update(range);
         plan.admit_group(group, view, context.now)?;
@@ -115,8 +116,8 @@ fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &Reconcil
     Ok(())
 }
 
-/// Whether a Service has an address in `range` that is in no other range. If not, the plan gets the precondition that
-/// the ranges which overlap `range` are unchanged.
+/// Whether a Service has an address in `range` that no other ServiceCIDR covers. If not, the plan gets the precondition
+/// that the ServiceCIDRs which overlap `range` are unchanged.
 fn is_needed(plan: &mut Plan, view: &View<'_>, range: Option<Range>) -> Result<bool, LoadError> {
     let (Some(range), Ok(prefix)) = (range, KeyPrefix::resource(view.cluster.id(), INTERNAL_GROUP, ALLOCATED)) else {
         return Ok(false);

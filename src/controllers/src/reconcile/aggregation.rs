@@ -24,7 +24,8 @@ const PAGE: u32 = 100;
 /// The limit on the total size of the selected roles, because the aggregated role must fit into one transaction.
 const BYTES_MAX: usize = 768 << 10;
 
-/// Whether a role is cached: to find out which aggregated roles change with it, its labels are needed.
+/// Whether the controllers' cache holds a role with these labels and facts. The cache needs a role's labels to find out
+/// which aggregated roles change with that role.
 pub(crate) fn is_cached(labels: &Labels, facts: &Facts) -> bool {
     matches!(facts, Facts::Gathers(_)) || labels.iter().any(|(label, _)| label != DEFAULT_LABEL.0)
 }

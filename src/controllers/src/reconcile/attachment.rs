@@ -1,6 +1,6 @@
 //! VolumeAttachments: asks CSI drivers to attach the volumes of a node's Pods, lists the attached volumes in the Node's
-//! status for its kubelet, and has them detached when the kubelet no longer uses them. The key is that of the Node,
-//! which may be gone.
+//! status for its kubelet, and has them detached when the kubelet no longer uses them. Each reconcile handles one Node,
+//! which may already have been deleted.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -193,8 +193,9 @@ fn is_mounted(
         return false;
     }
 
-    // Count the time from the later of the Node's taint and the last change of its condition `Ready`. The taint alone
-    // may be left from an earlier outage, if admission has refused its removal.
+    // Count the node as unavailable from the later of two times: when it was tainted as unavailable, and when its
+    // condition `Ready` last changed. The taint may be left from an earlier outage, if admission has refused its
+    // removal.
     let Some(tainted) = facts.unavailable_since else { return true };
     if facts.ready == Ready::Yes {
         return true;
@@ -258,7 +259,7 @@ fn report_failure(plan: &mut Plan, pod: &Object, volume: &str, cause: &str) {
 }
 
 /// Lists the attached CSI volumes in the Node's status, and keeps the entries of other plugins. If nothing changes, the
-/// plan relies on the Node's version, so that no volume is detached on an outdated view.
+/// plan gets the precondition that the Node is unchanged, so that no volume is detached because of an outdated status.
 fn report_attached(plan: &mut Plan, mut node: Loaded<kind::Node>, attached: BTreeSet<String>) {
     let before = node.fields().status_volumes_attached();
     let others = before

@@ -46,8 +46,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         if !view.scaling.has_others(key) {
             view.scaling.adapters.clear_queues();
 
-            // No other autoscaler is left to free the adapters' cached answers, so this one is reconciled until they
-            // have expired.
+            // The cached answers of adapters are freed only when an autoscaler is reconciled. This deleted autoscaler
+            // was the last one, so keep reconciling it until the answers have expired.
             if !view.scaling.adapters.is_empty() {
                 plan.requeue(context.after_ms(INTERVAL_MS));
             }
@@ -273,8 +273,8 @@ impl Evaluation<'_> {
         None
     }
 
-    /// Whether no other autoscaler selects one of the target's Pods. Two would undo each other's changes, so that is
-    /// reported.
+    /// Whether no other autoscaler selects one of the target's Pods. Two such autoscalers would undo each other's
+    /// changes, so the conflict is reported in a condition and in Events.
     fn is_alone(&mut self, selector: &LabelSelector) -> bool {
         self.history.selector = Some(selector.clone());
         let namespace = self.key.parts().namespace;
@@ -340,7 +340,8 @@ impl Evaluation<'_> {
     }
 }
 
-/// Finds the object of `spec.scaleTargetRef`, whatever version that names. The inner error is a message for the user.
+/// Finds the object that `spec.scaleTargetRef` refers to, ignoring the API version in that reference. The inner error
+/// is a message for the user.
 fn find_target(view: &View<'_>, namespace: &str, spec: &Value) -> Result<Result<ScaleTarget, String>, LoadError> {
     let api_version = typed::AutoscalerSpec(spec).scale_target_ref_api_version();
     let kind_name = typed::AutoscalerSpec(spec).scale_target_ref_kind();

@@ -1,5 +1,5 @@
 //! Status of disruption budgets: how many Pods a budget covers, how many of them are healthy, and how many may be
-//! evicted now. Evictions reduce that number in the status themselves.
+//! evicted now. Each eviction lowers the last number in the status itself, without waiting for this controller.
 
 mod scale;
 mod stale_target;
@@ -38,7 +38,8 @@ struct CoveredPods {
     by_controller: HashMap<PodController, usize>,
 }
 
-/// The controller of a Pod, as a key of a map. It shares the Pod's list of owners, because each budget keeps such keys.
+/// The controller of a Pod, as a key of a map. It shares the Pod's list of owners instead of copying it, because such a
+/// map stays in memory for each budget.
 #[derive(Clone)]
 struct PodController(Arc<[Owner]>);
 
@@ -83,7 +84,7 @@ impl CoveredPods {
         covered
     }
 
-    /// Returns the controllers in a fixed order, so that the same one is blamed for a failure each time.
+    /// Returns the controllers in a fixed order, so that an error message names the same controller each time.
     fn list_controllers(&self) -> impl Iterator<Item = &Owner> {
         let mut all: Vec<&PodController> = self.by_controller.keys().collect();
         all.sort_unstable_by_key(|controller| controller.id());

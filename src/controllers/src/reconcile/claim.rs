@@ -47,7 +47,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
 
-    // The claim, its volume and the ConfigMap that asks to restore a backup into it change together or not at all.
+    // Admit the writes as one group, so that they happen together or not at all: those of the claim and its volume,
+    // and, if a ConfigMap asks to restore a backup into the claim, the deletion of that ConfigMap.
     let group = plan.begin_group();
     let before = claim.value.clone();
     let mut binder = ClaimBinder { view, plan: &mut plan, claim: &mut claim, context };
@@ -167,8 +168,8 @@ impl<'a> ClaimBinder<'a> {
         Ok(class)
     }
 
-    /// Returns the node of the first Pod that uses the claim. A Pod that was created with a `nodeName` has bypassed the
-    /// scheduler, which would have selected a node for the claim.
+    /// Returns the node of the first Pod that uses the claim. Normally the scheduler selects a node for the claim, but
+    /// a Pod that was created with a `nodeName` has bypassed the scheduler, so its node is used instead.
     fn node_of_first_user(&self) -> Option<&'a Arc<Object>> {
         let users = users(self.view, &self.claim.key).into_iter().filter(|pod| pod.deletion.is_none());
         let first = users.min_by_key(|pod| (pod.created, pod.name().to_owned()))?;
@@ -224,7 +225,7 @@ impl<'a> ClaimBinder<'a> {
             }
         };
 
-        // A clone is made on the node of its source, and its Pods follow it there.
+        // If the claim clones another claim, provision it on the node of that source. Its Pods then have to run there.
         let node = source.as_ref().and_then(Source::node).or(selected).or_else(|| first_node.map(|node| node.name()));
         match node {
             None if class.is_local() && has_only_kubelets(self.view) => self.report_failure(&stored_class, NEEDS_AGENT),
@@ -448,8 +449,8 @@ impl<'a> ClaimBinder<'a> {
         Ok(())
     }
 
-    /// Reacts if the volume of a bound claim is gone, belongs to another claim, or is too small. The sidecar of a CSI
-    /// driver expands that driver's volumes.
+    /// Reacts if the volume of a bound claim is gone, belongs to another claim, or is too small. Only volumes of the
+    /// built-in provisioner are expanded here. Those of a CSI driver are left to that driver's sidecar.
     fn follow_volume(&mut self) -> Result<(), LoadError> {
         if self.claim.annotation(BIND_COMPLETED).is_none() {
             return Ok(());

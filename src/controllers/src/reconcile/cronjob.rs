@@ -29,7 +29,7 @@ const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 const ACTIVE: [&str; 2] = ["status", "active"];
 /// If more start times than this were missed, an Event warns of it.
 const MISSED_MAX: usize = 100;
-/// Most unexpected Jobs that one reconcile reports.
+/// The maximum number of Jobs that one reconcile reports as unexpected: running, but not listed in `status.active`.
 const UNEXPECTED_MAX: usize = 10;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -55,7 +55,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// Returns the Jobs that the CronJob controls. There may be many, so they lack their specs and managed fields.
+/// Returns the Jobs that the CronJob controls. There may be many, so their specs and managed fields are removed to save
+/// memory.
 fn load_jobs(view: &View<'_>, cron: &Object) -> Result<Vec<Loaded<kind::Job>>, LoadError> {
     let mut jobs = Vec::new();
     for job in view.cluster.owned_by(&cron.uid) {
@@ -166,8 +167,8 @@ fn delete_old_jobs(
         Reverse((started.unwrap_or(Timestamp(u64::MAX)), job.key.clone()))
     });
 
-    // Keep a Job whose scheduled time the CronJob's status lacks, because it is the only evidence that this time has
-    // had its Job.
+    // Keep the newest Job that was scheduled after `lastScheduleTime`. It is the only evidence that a Job was already
+    // created for its scheduled time.
     let kept = jobs.iter().find(|job| is_unrecorded(cron, job)).map(|job| job.uid());
 
     let limits = [
@@ -200,7 +201,8 @@ fn delete_job(
     job: &Loaded<kind::Job>,
     now: Timestamp,
 ) -> Result<bool, LoadError> {
-    // The plan fails if the Job has changed since the decision.
+    // Delete the Job at the revision that `job` has, so that the plan fails if the Job has changed since it was chosen
+    // for deletion.
     let whole = view.load(&job.key)?.unwrap_or_else(|| StoredObject::clone(job));
     if let Some(refusal) = delete_object(plan, view, StoredObject { revision: job.revision, ..whole }, now)? {
         record(plan, cron, EventType::Warning, "FailedDelete", format!("Error deleting job: {}", refusal.message));
@@ -235,7 +237,8 @@ fn delete_replaced_jobs(
     Ok(true)
 }
 
-/// Creates the Job of the last time that has passed, if there is one. Earlier times that were missed get none.
+/// Creates the Job of the latest scheduled time that has passed, if there is one. Earlier times that were missed get no
+/// Job.
 fn start_due_job(
     plan: &mut Plan,
     view: &View<'_>,

@@ -1,4 +1,5 @@
-//! Deletes definitions of custom resources: first their objects, then the objects that these own, then the definition.
+//! Deletes CustomResourceDefinitions (*definitions*): first their custom objects, then the objects that these own, then
+//! the definition.
 //!
 //! The API creates no objects of a definition that is being deleted, so once none is left, there will be no new ones.
 //!
@@ -56,8 +57,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
 
     if !plan.writes.is_empty() {
-        // Make the plan fail if the definition has changed, because restoring an earlier version of it cancels its
-        // deletion.
+        // Make the plan fail if the definition has changed: if an earlier version of the definition is restored, its
+        // deletion is cancelled and its objects must stay.
         plan.rely_on(key, object.revision);
         plan.more = true;
     }
@@ -101,8 +102,8 @@ fn delete_objects(
     }
 }
 
-/// Deletes the objects that the deleted custom objects owned. Once the definition is gone, their owner references can
-/// no longer be resolved.
+/// Deletes the objects that the deleted custom objects owned. This must happen before the definition is gone, because
+/// their owner references can no longer be resolved then.
 fn delete_dependents(
     plan: &mut Plan,
     view: &View<'_>,

@@ -1,5 +1,6 @@
-//! DaemonSets: one Pod on each node that the template permits. An update replaces it within `maxUnavailable`, or creates
-//! its successor beside it within `maxSurge`.
+//! DaemonSets: one Pod on each node that the template permits. An update replaces the Pods within `maxUnavailable`, or
+//! creates their successors beside them within `maxSurge`. A Pod is *new* if it has the newest template, and *old*
+//! otherwise.
 //!
 //! The scheduler binds the Pods, each to the only node that its affinity names.
 //!
@@ -30,7 +31,7 @@ use crate::view::{LoadError, ReconcileContext, View};
 
 /// Label of Pods and revisions with the hash of the template.
 const REVISION_HASH: &str = "controller-revision-hash";
-/// Label of Pods with the number of the template.
+/// Label of Pods with the generation of the template, which counts the template's changes.
 const GENERATION: &str = "pod-template-generation";
 /// Taints that the Pods tolerate, as the node may need them for its recovery.
 const TOLERATED: [(&str, &str); 6] = [
@@ -54,7 +55,8 @@ struct Member {
     readiness: Readiness,
 }
 
-/// A *site*: one node, and the DaemonSet's Pods there. The node is *wanted* if it should have a Pod.
+/// A *site*: one node, and the DaemonSet's Pods there, which are its *members*. The node is *wanted* if it should have
+/// a Pod.
 #[derive(Default)]
 struct Site {
     node: String,
@@ -124,7 +126,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// Returns a test of whether a Pod has the newest template. The Pod's revision decides, or without one its generation.
+/// Returns a test of whether a Pod has the newest template. The ControllerRevision that the Pod's hash label names
+/// decides. If there is none, the Pod's label with the template's generation decides.
 fn recognise_new_pods<'a>(history: &'a History, generation: Option<&'a str>) -> impl Fn(&Object) -> bool + 'a {
     let revisions = history.revisions().iter();
     let by_hash: BTreeMap<&str, &Revision> =
@@ -344,8 +347,8 @@ impl DaemonSetReconciler<'_, '_> {
         self.plan.record_event(self.reference.clone(), kind, reason, message);
     }
 
-    /// Deletes old Pods so that no more than `max_unavailable` nodes are without an available one: first those that are
-    /// not available anyway. Nodes that would not get a new Pod count too.
+    /// Deletes old Pods, first those that are not available anyway, so that no more than `max_unavailable` nodes are
+    /// without an available Pod. Unwanted nodes that still have a Pod count towards that limit too.
     fn replace(
         &mut self,
         sites: &[Site],
@@ -354,7 +357,8 @@ impl DaemonSetReconciler<'_, '_> {
     ) -> Result<(), LoadError> {
         let is_updating = is_updating(sites);
         let mut occupied: Vec<&Site> = sites.iter().filter(|site| !site.members.is_empty()).collect();
-        // Pods on unwanted nodes are deleted first, because they would stay once the other nodes are updated.
+        // Delete the Pods on unwanted nodes first. Once the wanted nodes are updated, the update counts as complete,
+        // and these Pods might be left behind.
         occupied.sort_by_key(|site| site.is_wanted);
 
         let mut left = max_unavailable;
@@ -382,8 +386,8 @@ impl DaemonSetReconciler<'_, '_> {
         is_in_doubt(self.view, &member.pod, member.readiness)
     }
 
-    /// Whether an old Pod is from release 0.4.0, which gave Pods no generation. That release's updates have skipped the
-    /// nodes that would get no new Pod, and an upgrade must not delete the Pods there.
+    /// Whether an old Pod was created by quiltd 0.4.0, which gave Pods no `metadata.generation`. That release's rolling
+    /// updates skipped unwanted nodes, and upgrading quiltd must not delete the old Pods that were left there.
     fn is_leftover(&self, pod: &Object) -> Result<bool, LoadError> {
         let generation = self.view.load(&pod.key)?.and_then(|loaded| typed::Metadata(&loaded.value).generation());
         Ok(generation.unwrap_or_default() == 0)
@@ -457,7 +461,7 @@ impl DaemonSetReconciler<'_, '_> {
 }
 
 /// Makes attempts until `wanted` have succeeded or two have failed. After the first failure it continues at a random
-/// candidate, so that the nodes on which admission refuses do not keep the others waiting for ever.
+/// candidate, so that nodes whose writes admission always refuses do not keep the other nodes waiting for ever.
 fn try_candidates<T>(
     candidates: Vec<T>,
     mut wanted: i64,

@@ -1,8 +1,8 @@
 //! Accepts the names of CustomResourceDefinitions (*definitions*), and sets their condition `Established`.
 //!
-//! The key is that of an API group instead of a single definition. Names are unique within a group, so one plan decides
-//! on all of its definitions. Otherwise two plans could accept the same name for two definitions, because neither would
-//! see the other.
+//! Each reconcile handles a whole API group instead of a single definition. Names are unique within a group, so one
+//! plan decides on all of its definitions. Otherwise two plans could accept the same name for two definitions, because
+//! neither would see the other.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -182,7 +182,7 @@ fn accept(wanted: &Names, held: &Names, in_use: &NamesInUse) -> (Names, Option<C
     (accepted, conflict)
 }
 
-/// Returns the outline of a definition, which is its cached part, with its new status.
+/// Returns the definition's *outline*, the part of it that the controllers' cache holds, with its new status.
 fn describe(
     object: &Object,
     definition: &Definition,
@@ -245,9 +245,9 @@ fn approval(annotation: &str) -> (&'static str, &'static str, String) {
 
 const NON_STRUCTURAL: &str = "NonStructuralSchema";
 
-/// Whether the schemas have already been checked. The API refuses schemas that are not structural, so only definitions
-/// that an earlier release has stored can have them. They are checked once, and after each change as long as there are
-/// violations.
+/// Whether the definition's schemas have already been checked for being structural. The API refuses other schemas, so
+/// only definitions that an earlier release of quiltd has stored can have them. Each definition is checked once, and
+/// again after each change as long as there are violations.
 fn is_schema_checked(definition: &Definition) -> bool {
     condition::get(&definition.outline, "Established").is_some()
         && condition::get(&definition.outline, NON_STRUCTURAL)

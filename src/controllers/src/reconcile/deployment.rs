@@ -1,8 +1,8 @@
 //! Deployments: one `ReplicaSet` per template, and rolling updates within `maxSurge` and `maxUnavailable`.
 //!
-//! Every plan has the versions of all the Deployment's `ReplicaSets` as preconditions. Of each set, either its desired
-//! or its running Pods are counted, whichever are more, so that there are never more than `replicas + maxSurge`, even
-//! while surplus Pods are still being deleted.
+//! Every plan has the versions of all the Deployment's `ReplicaSets` (*sets*) as preconditions. Of each set, either its
+//! desired or its running Pods are counted, whichever are more, so that there are never more than `replicas + maxSurge`
+//! Pods, even while surplus Pods are still being deleted.
 //!
 //! Each write of a set goes through admission as soon as it is planned, so the later steps and the status build only on
 //! what will be stored.

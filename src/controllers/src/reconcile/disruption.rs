@@ -1,6 +1,6 @@
-//! Evictions by the control plane count against disruption budgets like evictions by clients: what a budget allows is
-//! in its status, and the status is updated in the transaction that deletes the Pod. Two drains that were decided on
-//! the same state cannot both use the same disruption.
+//! [`Budgets`]: counts the control plane's own evictions against PodDisruptionBudgets, like evictions by clients. A
+//! budget's status says how many disruptions it allows, and is updated in the transaction that deletes the Pod. So two
+//! node drains that were decided on the same state cannot both use the same allowed disruption.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -55,8 +55,8 @@ impl<'a, 'v> Budgets<'a, 'v> {
     /// State could not be read.
     pub fn take(&mut self, pod: &Object, now: Timestamp) -> Result<bool, LoadError> {
         // A Pod that is not ready does not count as healthy in any budget, so it can be evicted freely. The exception
-        // is a Pod whose node sends no heartbeats but does not count as lost yet. That Pod may still serve, since the
-        // fault may be the control plane's.
+        // is a Pod whose node sends no heartbeats but has not been declared lost yet. That Pod may still serve, since a
+        // fault of the control plane may be why the heartbeats are missing.
         if !self.view.is_ready(pod) && !super::node::readiness::may_serve(self.view, pod)? {
             return Ok(true);
         }

@@ -40,14 +40,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     };
 
-    // A Service that a finalizer keeps still carries traffic, so its endpoints follow its Pods.
+    // Update the endpoints even if the Service is being deleted: while a finalizer keeps it, it still carries traffic.
     if let Some(selector) = map_selector(service.fields().selector()) {
         if service.fields().r#type() == "ExternalName" {
             return Ok(plan);
         }
 
         let mut members = Members::update(kept, view, &service, selector)?;
-        // The slices are written first, because large Endpoints alone fill a plan.
+        // Write the slices first, because a large Endpoints object may fill the plan on its own.
         write_slices(&mut plan, view, &service, &mut members, context)?;
         members.addresses.write(&mut plan, view, &endpoints_key, &service, context)?;
 
@@ -63,7 +63,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// Returns which of Kubernetes' three controllers reports such an Event.
+/// Returns the source of an Event: which of Kubernetes' three controllers for Endpoints and slices would report it.
 pub(super) fn name_component(event: &PendingEvent) -> &'static str {
     match event.reason {
         legacy::FAILED_TO_CREATE | legacy::FAILED_TO_UPDATE => "endpoint-controller",

@@ -12,11 +12,12 @@ use crate::reconcile::job::backoff;
 use crate::reconcile::termination::is_kept_by_workload;
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// The lowest limit. Even a tenant with a small budget for stored objects must keep the logs of Pods that have just
-/// ended, and the failed Pods from which a Job computes its back-off.
+/// The lowest value that the limit on finished Pods can have. The limit is derived from the tenant's budget for stored
+/// objects. Even a tenant with a small budget must keep the logs of Pods that have just ended, and the failed Pods from
+/// which a Job computes its back-off.
 pub(crate) const KEPT_MIN: usize = 10;
-/// The interval of checks. The limit also depends on the tenant's budget and on its other clusters, whose changes do
-/// not wake this controller.
+/// The interval at which the limit is checked. It also depends on the tenant's budget and on the tenant's other
+/// clusters, whose changes do not wake this controller.
 const CHECK_EVERY_SECS: u64 = 20;
 /// An end time that is further in the future than this comes from a wrong clock, and would let its Pod outlast all Pods
 /// that end later.
@@ -27,14 +28,14 @@ pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
     cluster.key("", "pods", "", "finished")
 }
 
-/// Returns the time by which a Pod is ordered for deletion, or `None` if it goes first.
+/// Returns the time by which a Pod is ordered for deletion, or `None` if it is to be deleted first.
 fn rank_pod(pod: &Object, now: Timestamp) -> Option<Timestamp> {
     let facts = pod.pod()?;
     let reported = backoff::ended_at(pod);
     let ended = if reported > now.plus_secs(CLOCK_SKEW_SECS) { pod.created } else { reported.min(now) };
 
-    // Rank the failed Pods of a Job later by the longest back-off. The Job computes its back-off from them, and without
-    // them it would use up its retries at once.
+    // Treat a failed Pod of a Job as if it had ended later by the longest back-off, so that it is kept longer. The Job
+    // computes its back-off from its failed Pods, and without them it would use up its retries at once.
     if facts.phase == Phase::Failed && pod.controller().is_some_and(|owner| owner.kind == "Job") {
         return Some(ended.plus_secs(backoff::MAX_SECS));
     }

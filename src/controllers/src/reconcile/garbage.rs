@@ -2,8 +2,9 @@
 //! its dependents are deleted; with `orphan` they lose their references to it and stay.
 //!
 //! An object is deleted only when each of its owners was looked up, and either does not exist or is waiting for its
-//! dependents. A reference that cannot be followed proves nothing, so the object stays. Nor does a missing owner whose
-//! kind was not served yet when the object was created: the object comes from another cluster, where its owner is.
+//! dependents. If an owner reference cannot be resolved, the owner may exist, so the object stays. It also stays if the
+//! kind of a missing owner was not served yet when the object was created: such an object was copied from another
+//! cluster, where its owner is.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -25,14 +26,15 @@ use crate::plan::{EventType, ObjectReference, Plan, Write};
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// The time until orphaning is tried again. No change signals when a webhook stops undoing the removal of a reference.
+/// The time until the removal of owner references is tried again for the finalizer `orphan`. A webhook may undo that
+/// removal, and nothing wakes this controller when the webhook stops doing so.
 const ORPHAN_RETRY_SECS: u64 = 30;
-/// Most namespaces that are searched for an owner that is not in its dependent's namespace.
+/// The maximum number of namespaces to search for an owner that is not in its dependent's namespace.
 const NAMESPACES_MAX: usize = 100;
-/// Most missing owners of one object that are looked for in other namespaces.
+/// The maximum number of one object's missing owners that are looked for in other namespaces.
 const SEARCHED_OWNERS_MAX: usize = 8;
-/// Most owners of one object whose revisions are preconditions of a plan: a transaction has a limited number of
-/// preconditions.
+/// The maximum number of one object's owners whose revisions become preconditions of a plan. A transaction has a
+/// limited number of preconditions.
 const GUARDED_OWNERS_MAX: usize = 8;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -59,7 +61,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// Collects the Lease of a deleted Node. Such Leases change too often for the cache, so it is read from the state.
+/// Collects the Lease of a deleted Node. Such Leases change too often to be in the controllers' cache, so the Lease is
+/// read from the store.
 fn collect_node_lease(view: &View<'_>, key: &Key, context: &ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(record) = view.source.record(key)? else { return Ok(plan) };
@@ -159,7 +162,8 @@ fn delete_with_dependents(
         }
     }
 
-    // The policy of the owner's deletion replaces the dependent's own.
+    // The owner is being deleted in the foreground, so delete the dependent that way too, whatever its own finalizers
+    // ask for.
     field::retain(&mut loaded.value, &["metadata", "finalizers"], |held| held != ORPHAN && held != FOREGROUND);
     field::push(&mut loaded.value, &["metadata", "finalizers"], FOREGROUND);
     delete_object(plan, view, loaded, context.now).map(drop)
@@ -178,7 +182,8 @@ struct Owners<'a> {
     waiting: Vec<&'a Owner>,
     /// The owners that do not exist.
     missing: Vec<&'a Owner>,
-    /// The revisions of the waiting and the absent owners. A restore can bring them back with their uids.
+    /// The revisions of the waiting and the absent owners. They become preconditions of the plan, because restoring
+    /// earlier state can bring these owners back with their uids.
     versions: Vec<(Key, Revision)>,
 }
 
@@ -220,8 +225,8 @@ pub(super) fn follow_owners(
     delete_object(plan, view, loaded, context.now).map(drop)
 }
 
-/// Looks up all owners of an object. `None` when one of the references proves nothing: its owner may exist, so nothing is
-/// decided about the object.
+/// Looks up all owners of an object. Returns `None` if a reference does not show whether its owner exists. Then nothing
+/// is decided about the object.
 fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Result<Option<Owners<'a>>, LoadError> {
     let mut owners = Owners::default();
     let mut resolvable = true;
@@ -301,8 +306,9 @@ fn was_served(view: &View<'_>, object: &Object, key: &Key) -> bool {
     since.is_some_and(|since| since <= object.created)
 }
 
-/// Whether an owner that is not in the object's namespace is in another one. This only decides about an Event, so
-/// references to controllers, which are always right, are not checked, and the number of namespaces is limited.
+/// Whether an owner that is not in the object's namespace is in another one. The answer only decides whether an Event
+/// is recorded, so the search is kept short: it covers a limited number of namespaces, and skips references with
+/// `controller: true`, which always name an owner in the right namespace.
 fn is_in_another_namespace(view: &View<'_>, object: &Object, owner: &Owner) -> Result<bool, LoadError> {
     if owner.controller {
         return Ok(false);

@@ -1,7 +1,7 @@
 //! Jobs: run Pods until enough have succeeded or too many have failed.
 //!
-//! A Pod of a Job has a finalizer until it is counted. The transaction that removes the finalizer also adds the Pod to the
-//! counters in the Job's status, so every Pod is counted once, and none is deleted before.
+//! A Pod of a Job has a finalizer until it is counted. The transaction that removes the finalizer also adds the Pod to
+//! the counters in the Job's status, so every Pod is counted once, and none is deleted before it is counted.
 
 pub(super) mod backoff;
 mod counts;
@@ -63,7 +63,7 @@ pub fn is_finished(job: &Value) -> bool {
     finish::finished_at(job).is_some()
 }
 
-/// Whether the Pod waits for a Job that does not exist or no longer owns it.
+/// Whether the Pod still has the Job finalizer, although its Job does not exist or no longer owns it.
 #[must_use]
 pub fn is_abandoned(cluster: &Cluster, pod: &Object) -> bool {
     if !is_tracked(pod) {

@@ -1,8 +1,9 @@
 //! Gives Services of type `LoadBalancer` the addresses of the nodes that carry their traffic. All Services of a cluster
 //! share the ports of its nodes, so they are reconciled together.
 //!
-//! The message of [`CONDITION`] names the addresses that this controller has written. Any other address is that of
-//! another controller, and the Service is left to it.
+//! This controller sets the condition [`CONDITION`] on a Service, and lists the addresses that it has written in that
+//! condition's message. Any other address was written by another controller, and the Service is left to that
+//! controller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -24,10 +25,11 @@ use crate::view::{LoadError, ReconcileContext, View};
 /// The label of nodes whose addresses no Service gets.
 pub(crate) const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const INGRESS: [&str; 3] = ["status", "loadBalancer", "ingress"];
-/// Most nodes of one Service. Every node gets the list with each change of an endpoint, so it must not grow with the
-/// cluster.
+/// The maximum number of nodes whose addresses one Service gets. The list of addresses is sent to every node whenever
+/// an endpoint changes, so it must not grow with the cluster.
 const NODES_MAX: usize = 100;
-/// Most ports in the status of a Service, in which each address lists all ports. More would not fit into an object.
+/// The maximum number of port entries in the status of a Service, where all ports are repeated for each address. More
+/// would not fit into an object.
 const LISTED_PORTS_MAX: usize = 40_000;
 /// The ports that no Service gets, each with what uses it. If a Service took one, hosts could not be reached or could
 /// not reach each other.
@@ -41,7 +43,8 @@ const PORT_TAKEN: &str = "PortTaken";
 const NO_NODE: &str = "NoNode";
 const OTHER_CONTROLLER: &str = "OtherController";
 
-/// Returns the only key of this controller.
+/// Returns the key under which this controller's work is queued. It has only this one, since it reconciles all Services
+/// together.
 pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
     cluster.key("", "services", "", "load-balancers")
 }
@@ -73,7 +76,8 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
         }
     }
 
-    // A Service that has a port keeps it. Among the other Services, the oldest gets it.
+    // Sort by precedence for ports: a Service that already has its ports keeps them, and among the other Services the
+    // oldest comes first.
     services.sort_by_cached_key(|(object, service)| (!has_its_ports(service.fields()), object.created));
 
     let api = view.load_named::<kind::Endpoints>(API_SERVICE.0, API_SERVICE.1)?;
@@ -158,8 +162,8 @@ fn list_served_ports(service: typed::Service<'_>) -> BTreeSet<Port> {
     typed::LoadBalancerIngress(entry).ports().iter().filter_map(|port| Port::read(port, "port")).collect()
 }
 
-/// Returns the key of the placeholder address that the API has given a Service before any node could carry its traffic.
-/// Nothing answers at that address.
+/// Returns the key of the record that allocates the Service's placeholder address, if it has one. The API assigns such
+/// an address while no node can carry the Service's traffic, and nothing answers at it.
 fn placeholder(view: &View<'_>, service: &Loaded<kind::Service>) -> Result<Option<Key>, LoadError> {
     let ([entry], None) = (service.fields().status_load_balancer_ingress(), condition::get(&service.value, CONDITION))
     else {
@@ -297,8 +301,8 @@ fn write_status(
         }
     };
 
-    // Nodes serve an address only on the ports that are listed with it, so never on a new port that this controller has
-    // not checked yet.
+    // List the ports with each address. Nodes serve an address only on these ports, so they never serve a port that was
+    // just added to the spec and that this controller has not checked yet.
     let ports: Vec<Value> = ports.iter().map(|port| json!({"port": port.number, "protocol": port.protocol})).collect();
     let ingress = addresses.iter().map(|address| json!({"ip": address, "ipMode": "VIP", "ports": ports}));
     field::set(&mut service.value, &INGRESS, ingress.collect::<Vec<_>>());

@@ -17,7 +17,7 @@ use crate::view::{LoadError, ReconcileContext, View};
 
 /// Label of Endpoints that are not mirrored.
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// Annotation of Endpoints that are only a lock.
+/// Annotation of Endpoints that only serve as a lock for leader election, and so are not mirrored.
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 /// Annotations that are not copied.
 const OWN_ANNOTATIONS: [&str; 2] = [LAST_APPLIED, "endpoints.kubernetes.io/last-change-trigger-time"];

@@ -55,8 +55,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
 
     if !plan.writes.is_empty() {
-        // Make the plan fail if the namespace has changed, because restoring an earlier version of it cancels its
-        // deletion.
+        // Make the plan fail if the namespace has changed: if an earlier version of the namespace is restored, its
+        // deletion is cancelled and its objects must stay.
         plan.rely_on(key, namespace.revision);
         // Ask for another plan. The remaining objects are reported only once all of them are being deleted.
         plan.more = true;
@@ -117,8 +117,8 @@ impl Content {
             return false;
         }
 
-        // On a retry, stop after the first object of the resource until the webhooks have answered about it, because it
-        // is most likely refused again.
+        // On a retry, stop after the first object of the resource until the admission webhooks have answered about that
+        // object. Its deletion is most likely refused again, and asking about the later objects would then be wasted.
         let is_alike = |write: &&Write| write.key().parts().resource == parts.resource;
         !(self.is_retry && plan.lacks_answers() && plan.writes.iter().filter(is_alike).count() == 1)
     }
@@ -203,7 +203,7 @@ impl Content {
         }
 
         // Keep the stored message if it names the same objects. The text of a refusal may differ each time, and each
-        // new message would cause another attempt at once.
+        // new message would change the namespace, which causes another attempt at once.
         let start = format!("{summary}: ");
         match condition::get(namespace, CONTENT_FAILURE).map(|known| typed::Condition(known).message()) {
             Some(known) if known.starts_with(&start) => Some(known.to_owned()),

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use crate::plan::{Plan, Write};
 use crate::view::{LoadError, ReconcileContext, View, parse};
 
-/// Namespaces to copy the CA from if the control plane does not know it; the first one that has it is used.
+/// Namespaces from which the ConfigMap with the CA certificate is copied if the control plane does not know that
+/// certificate. The first one that has the ConfigMap is used.
 const HAVE_CA: [&str; 3] = ["kube-system", "default", "kube-public"];
 /// Group of the control plane's own records.
 const INTERNAL: &str = well_known::INTERNAL_GROUP;
@@ -90,7 +91,8 @@ fn find_ca_data(view: &View<'_>) -> Result<Option<Value>, LoadError> {
     Ok(None)
 }
 
-/// Creates the missing ones of the objects that every cluster has, and adds missing rules to its default roles.
+/// Creates those of every cluster's standard objects that are missing, such as the default roles, and adds missing
+/// rules to these roles.
 fn create_cluster_objects(plan: &mut Plan, view: &View<'_>, context: &mut ReconcileContext) -> Result<(), LoadError> {
     for own in system_objects::cluster_objects() {
         let Some(place) = view.cluster.key(own.group, own.resource, own.namespace, own.name) else { continue };
@@ -120,7 +122,8 @@ fn create_api_service(plan: &mut Plan, view: &View<'_>, context: &mut ReconcileC
     let Some(place) = find_missing(view, "services", namespace, name)? else { return Ok(()) };
     let Some(claim) = view.cluster.key(INTERNAL, "serviceips", "", &address.to_string()) else { return Ok(()) };
     if view.source.record(&claim)?.is_some() {
-        // No retry is scheduled, because the deletion of any Service causes another reconcile.
+        // Schedule no retry: the address becomes free when the other Service is deleted, and the deletion of any
+        // Service causes another reconcile.
         tracing::warn!(%address, "cannot create Service default/kubernetes: another Service has its address");
         return Ok(());
     }

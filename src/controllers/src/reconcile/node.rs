@@ -30,14 +30,14 @@ const TWIN_LABELS: [(&str, &str); 2] =
     [("kubernetes.io/os", "beta.kubernetes.io/os"), ("kubernetes.io/arch", "beta.kubernetes.io/arch")];
 /// Pause before an eviction that a disruption budget does not allow is retried.
 const EVICTION_RETRY_SECS: u64 = 5;
-/// A node counts as new for this long. For an older node, an earlier leader has recorded the Event about its
-/// registration.
+/// A node counts as new for this long after its creation. Only a new node gets the Event `RegisteredNode`, since an
+/// earlier Raft leader has already recorded that Event for an older node.
 const NEW_NODE_SECS: u64 = 60;
 
 /// Reconciles the Node at `key`.
 ///
-/// A plan ends with the first step that writes, so that no step waits for the webhooks of a later one. A step that
-/// admission refuses writes nothing, and so does not hold up the later ones either.
+/// The reconcile has several steps, and returns after the first one that writes, so that no step waits for the
+/// admission webhooks of a later one. A step that admission refuses writes nothing, so the later steps still run.
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(report_removal(view, key.parts().name, context)) };

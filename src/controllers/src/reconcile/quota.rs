@@ -1,5 +1,5 @@
-//! Counts the usage of ResourceQuotas. Admission charges the quotas for each new object, so usage is counted again only
-//! when it may have become less, and for new and changed quotas.
+//! Counts the usage of ResourceQuotas. Admission already adds each new object to the usage, so this controller counts
+//! again only when the usage may have decreased, and for new and changed quotas.
 
 mod pods;
 

@@ -172,9 +172,10 @@ fn note_failure(status: &mut Value, reason: &str, refusal: Option<&str>, now: Ti
     }
 }
 
-/// Reports a refusal like [`note_refusal`], for kinds that have no such condition in Kubernetes. They get it only if
-/// the whole plan was refused, if the owner is backed off because it keeps repeating the same work, or if a mutating
-/// webhook or policy has changed a new object so that the owner would not recognize it.
+/// Reports a refusal like [`note_refusal`], for kinds that have no condition `ReplicaFailure` in Kubernetes. An owner
+/// of such a kind gets the condition in only three cases: its whole plan was refused; it is backed off because it keeps
+/// repeating the same work; or a mutating webhook or policy has changed a new object so that the owner would not
+/// recognize it.
 pub(super) fn note_refused_plan(status: &mut Value, view: &View<'_>, plan: &Plan, now: Timestamp) {
     let is_refused = matches!(view.allowance, Allowance::Refused(_)) || plan.decisions.has_estranged_object;
     let refusal = if is_refused { plan.refusal.as_deref() } else { None };

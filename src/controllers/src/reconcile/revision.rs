@@ -136,8 +136,9 @@ impl History {
         let template = owner.revisioned_fields().template().cloned().unwrap_or_default();
         let number = self.revisions.last().map_or(0, Revision::number).saturating_add(1);
 
-        // Release 0.4.0 replaced a revision that was being deleted with a successor that has the same template, and
-        // whose number may be lower. The Pods name the successor, so it is preferred.
+        // If several revisions have the template, prefer one that is not being deleted. quiltd 0.4.0 replaced a
+        // revision that was being deleted with a successor of the same template, and the Pods name that successor, even
+        // if its number is lower.
         let equal = self.revisions.iter().enumerate().filter(|(_, revision)| revision.has_wanted_template);
         if let Some((index, _)) = equal.max_by_key(|(_, revision)| !revision.object.is_terminating()) {
             if index + 1 < self.revisions.len() {
@@ -153,7 +154,7 @@ impl History {
 
         let mut replacing = template.clone();
         field::set(&mut replacing, &["$patch"], "replace");
-        // `kubectl rollout undo` sends this as a patch.
+        // `kubectl rollout undo` sends `data` as a patch, which has to replace the template instead of merging with it.
         let data = json!({ "spec": { "template": replacing } });
         let Some((hash, key)) = self.free_name(view, owner, &data) else { return };
 
@@ -203,8 +204,8 @@ impl History {
         &self.revisions
     }
 
-    /// Writes the revisions that have changed. Returns whether the newest revision has passed admission: no Pod may
-    /// name it otherwise.
+    /// Writes the revisions that have changed. Returns whether the newest revision has passed admission. If it has not,
+    /// no Pod may be created from it.
     pub(super) fn write_changes(&self, plan: &mut Plan, view: &View<'_>, now: Timestamp) -> Result<bool, LoadError> {
         let Some((newest, older)) = self.revisions.split_last() else { return Ok(true) };
         for revision in older.iter().filter(|revision| revision.change == Change::Updated) {
@@ -222,7 +223,7 @@ impl History {
         Ok(plan.admit_group(group, view, now)?.is_none())
     }
 
-    /// Deletes the revisions that are not live, except for the newest `kept` of them.
+    /// Deletes the revisions that are no longer in use according to `is_live`, except for the newest `kept` of them.
     pub(super) fn delete_unused(
         &self,
         plan: &mut Plan,

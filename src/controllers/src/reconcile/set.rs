@@ -31,8 +31,9 @@ pub(super) struct Set<K> {
 }
 
 impl<K: Revisioned> Set<K> {
-    /// Loads the set at `key`, claims its Pods, and records its template. `hash_label` is the label of revisions with the
-    /// hash in their name. `None` if there is nothing to do now: the plan is then complete.
+    /// Loads the set at `key`, claims its Pods, and records its template. `hash_label` names the label in which a
+    /// revision has the hash that its name ends with. Returns `None` if there is nothing more to do now, in which case
+    /// the plan is complete.
     ///
     /// # Errors
     /// An object cannot be loaded.
@@ -55,7 +56,7 @@ impl<K: Revisioned> Set<K> {
         let pods = claimant.claim_pods(plan, view, may_own)?;
 
         let Some(mut history) = History::load(view, &loaded, &selector, &owner)? else { return Ok(None) };
-        // As in Kubernetes, a StatefulSet records its template only once it has its Pods.
+        // As in Kubernetes, a StatefulSet records its template only once no Pods are left to adopt or release.
         if pods.is_some() || K::NAME == "DaemonSet" {
             history.record(view, &loaded, &owner, hash_label, context);
         }
@@ -111,7 +112,8 @@ pub(super) fn try_despite_refusal<T>(plan: &mut Plan, attempt: impl FnOnce(&mut 
     result
 }
 
-/// Whether the plan has found that it may create nothing at all.
+/// Whether a creation was refused for a reason that applies to every creation of this plan, so that further attempts
+/// are useless.
 pub(super) const fn is_barred(plan: &Plan, view: &View<'_>) -> bool {
     plan.refusal.is_some() && matches!(view.allowance, Allowance::Refused(_))
 }

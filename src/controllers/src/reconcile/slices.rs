@@ -1,5 +1,5 @@
-//! [`Slices`]: the EndpointSlices of one owner. An endpoint stays in its slice, so that a change of one Pod is a change of
-//! one slice, however many there are.
+//! [`Slices`]: the EndpointSlices of one *owner*, which is a Service or, for mirrored slices, an Endpoints object. An
+//! endpoint stays in its slice, so that a change of one Pod changes only one slice, however many slices there are.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
@@ -132,8 +132,8 @@ impl Slices<'_> {
             unwritten.refusal = unwritten.refusal.or(plan.admit_group(request, view, context.now)?);
         }
 
-        // These updates change only metadata, and a webhook may undo them each time. They come last, so that they do
-        // not fill the plan before the slices with changed endpoints.
+        // Write the updates that change only metadata last. A mutating webhook may undo them each time, so they could
+        // otherwise fill every plan before the slices with changed endpoints are reached.
         for slice in relabeled {
             if plan.is_full() {
                 break;
@@ -280,8 +280,8 @@ fn distribute(existing: &[Loaded<kind::EndpointSlice>], groups: &[Group], capaci
     slices
 }
 
-/// Returns the cached slices of the owner `uid` that `manager` maintains, in the order of their keys. A slice that is
-/// being deleted is replaced, and so left out.
+/// Returns the cached slices of the owner `uid` that `manager` maintains, in the order of their keys. Slices that are
+/// being deleted are left out, so that their endpoints are put into other slices.
 pub(super) fn cached<'a>(view: &View<'a>, uid: &str, manager: &str) -> Vec<&'a Object> {
     let owned = view.cluster.owned_by(uid).filter(|object| kind::EndpointSlice::is_stored_at(&object.key));
     let own = owned.filter(|object| object.labels.get(MANAGED_BY).is_some_and(|by| by == manager));
@@ -297,8 +297,8 @@ pub(crate) fn find_service(object: &Object) -> Option<&str> {
     object.labels.get(SERVICE_NAME).map(String::as_str)
 }
 
-/// Deletes the slices that an earlier Service of this name has left, or that a backup has brought. Nothing else would
-/// take their addresses out of the traffic.
+/// Deletes the slices that are labelled for this Service but not owned by it. They were left by an earlier Service of
+/// this name, or restored from a backup. Nothing else would stop traffic from going to their addresses.
 pub(super) fn delete_strays(
     plan: &mut Plan,
     view: &View<'_>,

@@ -5,6 +5,9 @@
 //! changes. On a node that sends no heartbeats a Pod may still run, so the controller in `termination.rs` keeps it
 //! until the node returns or is deleted.
 //!
+//! An ordinal and its Pod are *wanted* if the spec asks for them, and *surplus* otherwise. A Pod is *down* if it is not
+//! available or is being deleted.
+//!
 //! A *plan* is the writes of one reconcile. It is committed only if the objects that it *relies on* are unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,11 +40,12 @@ const REVISION: &str = "controller-revision-hash";
 const REVISION_HASH: &str = "controller.kubernetes.io/hash";
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
-/// Most available Pods whose versions a plan relies on.
+/// The maximum number of available Pods that a plan relies on.
 const RELIES_ON_MAX: usize = 1000;
-/// A deletion that waits for the owners of claims is tried again after this time.
+/// The time after which the deletion of a wanted Pod is tried again, if it was held back because the Pod still owns a
+/// claim.
 const RETRY_SECS: u64 = 10;
-/// Most ordinals in a batch of a parallel set.
+/// The maximum number of ordinals in one of the batches in which a set with the policy `Parallel` handles its Pods.
 const BATCH_MAX: i64 = 500;
 
 /// The ordinals and the strategy that the spec asks for.
@@ -141,7 +145,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
 
-    // A strategy without `rollingUpdate` has no partition. Its update has got as far as the Pods that it has replaced.
+    // Without `rollingUpdate` there is no partition. The update has then reached the ordinal that follows the Pods
+    // which still have the current revision.
     let first_updated = if desired.on_delete || set.fields().partition().is_some() {
         desired.partition
     } else {
@@ -230,7 +235,8 @@ impl StatefulSetReconciler<'_, '_> {
         let writes_before = self.plan.writes.len();
         let blocked = self.keep_claims(context.now)?;
         if self.plan.writes.len() > writes_before {
-            // Store the changed claims in a plan of their own, because a plan that creates Pods may have to wait.
+            // Store the changed claims in a plan of their own, so that they are not held up if the creation of Pods has
+            // to wait.
             self.plan.more = true;
             return Ok(());
         }
@@ -255,10 +261,12 @@ impl StatefulSetReconciler<'_, '_> {
         Ok(())
     }
 
-    /// Sets the owners of the claims of all wanted Pods, in whatever state these are. A Pod that was surplus for a while
-    /// would otherwise take its claims with it. Returns the first ordinal for which that is refused.
+    /// Sets the owners of the claims of all wanted Pods, in whatever state these Pods are. A Pod that was surplus for a
+    /// while may still own its claims, which would then be deleted with it. Returns the first ordinal for which
+    /// admission refuses the change.
     fn keep_claims(&mut self, now: Timestamp) -> Result<Option<i64>, LoadError> {
-        // Only a changed policy is reported as an update. The first owner of a claim is a part of its creation.
+        // Report an added owner in an Event only if the spec is new, since the retention policy may have changed then.
+        // Otherwise, giving a claim its first owner is a part of creating the claim.
         let set = self.set.fields();
         let is_spec_new = set.status_observed_generation() != typed::Metadata(set.json()).generation();
 
@@ -334,7 +342,8 @@ impl StatefulSetReconciler<'_, '_> {
         for (ordinal, member) in
             self.members.iter().rev().filter(|(ordinal, _)| !self.desired.ordinals.contains(ordinal))
         {
-            // A claim would stay for ever if its Pod were deleted before the Pod has become the claim's owner.
+            // Set the owners of the claims before deleting the Pod. If the retention policy deletes them on scaling
+            // down, they would stay for ever unless the Pod has become their owner.
             let change = self.claims.set_owners(self.plan, *ordinal, &member.pod, false, context.now)?;
             if matches!(change, OwnerChange::Postponed | OwnerChange::Refused(_)) {
                 return Ok(false);
@@ -382,8 +391,9 @@ impl StatefulSetReconciler<'_, '_> {
         Ok(())
     }
 
-    /// Deletes outdated Pods, from the highest ordinal down to the partition, so that no more than `max_unavailable` are
-    /// down. A Pod that is down already is replaced even if others are, or an update could not repair a set.
+    /// Deletes outdated Pods, from the highest ordinal down to the partition, so that no more than `max_unavailable`
+    /// are down. An outdated Pod that is down already is replaced even if that limit is reached, or an update could
+    /// never repair a broken set.
     fn update_several_pods(&mut self, max_unavailable: i64, context: &ReconcileContext) -> Result<(), LoadError> {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         let all = || self.members.range(self.desired.ordinals.clone()).map(|(_, member)| member);

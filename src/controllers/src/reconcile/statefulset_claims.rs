@@ -1,5 +1,6 @@
 //! The PersistentVolumeClaims of a StatefulSet: one for each template and ordinal. Deleting them is left to garbage
-//! collection: as the retention policy says, their owner is the set or a Pod that is scaled away, or they have none.
+//! collection. So, depending on the retention policy, a claim is owned by the set, or by its Pod if scaling down
+//! removes that Pod, or has no owner.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
@@ -272,8 +273,8 @@ impl<'a, 'v> Claims<'a, 'v> {
     }
 }
 
-/// Returns why a claim with owners or finalizers is invalid. These fields of its template were not validated with the
-/// set.
+/// Returns why a claim with owners or finalizers is invalid. The check is needed because the API does not validate
+/// these fields of a claim template when it stores the set.
 fn find_invalid_metadata(claim: &Value) -> Option<String> {
     if typed::Metadata(claim).owner_references().is_empty() && typed::Metadata(claim).finalizers().is_empty() {
         return None;

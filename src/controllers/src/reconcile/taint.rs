@@ -1,8 +1,8 @@
 //! Evicts Pods from nodes with taints of effect `NoExecute`, each after the time for which it tolerates them.
 //!
-//! The time runs from when the taint was added, or from when the Pod was bound if that was later. Both are in the objects,
-//! so a new leader waits no longer than the old one. For the taints of a node that is not ready, time without a leader
-//! does not count: the node may have tried to report then.
+//! The time runs from when the taint was added, or from when the Pod was bound if that was later. Both are stored in
+//! the objects, so a new Raft leader waits no longer than the old one. For the taints of a node that is not ready, time
+//! without a leader does not count, because the node may have tried in vain to report then.
 
 use quilt_values::condition;
 use quilt_values::disruption::Disruption;
@@ -21,11 +21,13 @@ pub(super) const EFFECT: &str = "NoExecute";
 /// The reason in the Event about an evicted Pod.
 pub(super) const EVICTED: &str = "TaintManagerEviction";
 
-/// Whether the taints of an unavailable node evict its Pods: they do if the node is `Lost`.
+/// Whether the control plane has given up on a node that is not ready. The taints `not-ready` and `unreachable` evict
+/// Pods only if the node is `Lost`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Lost,
-    /// The node should not have such a taint. It still does if admission refuses the removal.
+    /// The node is ready, or its evictions are held back. It should not have these taints with the effect `NoExecute`,
+    /// but still does if admission refuses their removal.
     Kept,
 }
 
@@ -40,8 +42,8 @@ pub fn evicts(node: &NodeFacts) -> bool {
     node.taints.iter().any(|taint| taint.effect == EFFECT)
 }
 
-/// Whether the control plane may evict the Pod: it is not the mirror of a static Pod, and is not moved by its
-/// Workload's controller.
+/// Whether the Pod may be evicted here. Mirrors of static Pods may not, nor may the Pods of a Workload, whose own
+/// controller moves them.
 pub(super) fn is_evictable(view: &View<'_>, pod: &Object) -> bool {
     let is_mirror = pod.controller().is_some_and(|owner| owner.kind == "Node");
     !is_mirror && !is_kept_by_workload(view, pod)
@@ -106,7 +108,8 @@ fn evict_pod(plan: &mut Plan, view: &View<'_>, pod: &Object, now: Timestamp) -> 
     delete_pod(plan, view, pod, now).map(drop)
 }
 
-/// Records an Event for each Pod whose toleration period was running, when the node has lost these taints.
+/// Records that evictions are cancelled because the taints in `lifted` were removed from the node: one Event for each
+/// Pod whose toleration period was running.
 pub(super) fn report_cancellations(plan: &mut Plan, view: &View<'_>, node: &Object, lifted: &[Taint]) {
     if lifted.is_empty() {
         return;
@@ -124,7 +127,7 @@ fn report_pod(plan: &mut Plan, pod: &Object, action: &str) {
     plan.record_event(pod.reference(), EventType::Normal, EVICTED, message);
 }
 
-/// Whether the toleration period of a Pod runs from a taint that does not say when it was added.
+/// Whether the node has a `NoExecute` taint without `timeAdded` that one of its Pods tolerates only for some time.
 pub(super) fn has_countdown(view: &View<'_>, node: &Object) -> bool {
     let taints = node.node().into_iter().flat_map(|facts| &facts.taints);
     let mut undated = taints.filter(|taint| taint.effect == EFFECT && taint.since.is_none());
@@ -146,8 +149,8 @@ fn find_tolerated_secs(view: &View<'_>, pod: &PodFacts, taint: &Taint) -> Option
     }
 }
 
-/// Returns when the Pod has to leave the node, and because of which taint. `None` if it may stay. The time at which it was
-/// `created` counts if no scheduler has bound it.
+/// Returns when the Pod has to leave the node, and because of which taint. Returns `None` if it may stay. If no
+/// scheduler has bound the Pod, `created` stands in for the time of binding.
 fn find_due<'a>(
     view: &View<'_>,
     pod: &PodFacts,

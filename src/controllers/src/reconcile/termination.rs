@@ -1,8 +1,10 @@
 //! Removes Pods whose end no node will report: their node was removed, or its agent is unreachable or leaves the
-//! removal of deleted Pods to the control plane. The Pods of a silent kubelet stay until it is back, as in Kubernetes.
+//! removal of deleted Pods to the control plane. A node is *silent* if it sends no heartbeats. The Pods of a silent
+//! kubelet stay until it is back, as in Kubernetes.
 //!
 //! A Pod of a StatefulSet is not removed from a node that exists but is silent: it may still run there, and its
-//! successor would have the same name and claims. The taint `node.kubernetes.io/out-of-service` says that it does not.
+//! successor would have the same name and claims. The exception is a node with the taint
+//! `node.kubernetes.io/out-of-service`, which declares that nothing runs there.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -90,7 +92,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// Removes a Pod whose Node does not exist, once that is unlikely to change.
+/// Removes a Pod whose Node does not exist, once the Node is unlikely to register.
 fn collect_orphan(
     plan: &mut Plan,
     view: &View<'_>,
@@ -200,8 +202,8 @@ pub fn has_identity(pod: &Object) -> bool {
     })
 }
 
-/// Removes a Pod whose end no agent reports. One with finalizers, such as that of its Job, is marked as failed instead, and
-/// removed with the last of them. Returns whether the plan changes anything.
+/// Removes a Pod whose end no agent reports. A Pod with finalizers, such as that of its Job, is marked as failed and
+/// deleted instead, and disappears when its last finalizer is removed. Returns whether the plan changes anything.
 fn end_pod(
     plan: &mut Plan,
     view: &View<'_>,

@@ -1,6 +1,6 @@
-//! PersistentVolumes: their phase, and their reclamation once their claim is gone. A local directory with the policy
-//! `Delete` stays for as long as an *undo*, which restores deleted objects from the cluster's history, can bring its
-//! claim back. Then a *cleaner* Pod on its node removes the directory.
+//! PersistentVolumes: their phase, and their reclamation once their claim is gone. A volume of the built-in driver is a
+//! directory on a node. With the policy `Delete`, it stays for as long as an *undo*, which restores deleted objects
+//! from the cluster's history, can bring its claim back. Then a *cleaner* Pod on that node removes the directory.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -25,7 +25,7 @@ use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View, parse_as};
 
 const PHASE_TIME: [&str; 2] = ["status", "lastPhaseTransitionTime"];
-/// The namespace of the cleaner Pods. The agent gives only Pods of this namespace a volume without its claim.
+/// The namespace of the cleaner Pods. They mount a volume without a claim, which agents allow only in this namespace.
 const NAMESPACE: &str = "kube-system";
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -37,8 +37,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
 
     let relation = relation(view, &volume);
-    // Confirm in the stored state that the claim is gone. The cache may be older than the volume, and a driver deletes
-    // a released volume without asking again.
+    // Confirm in the stored state that the claim is gone, because the cache may be older than the volume. A mistake
+    // would lose data: a driver deletes a released volume without looking for its claim again.
     if matches!(relation, Relation::Left) && !rely_on_absent_claim(&mut plan, view, &volume)? {
         plan.requeue(context.now.plus_secs(1));
         return Ok(plan);
@@ -48,8 +48,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let kept_until = if is_left { find_end_of_keeping(view, &volume, context.now)? } else { None };
     let is_kept = kept_until.is_some() && !volume.is_terminating();
     if is_kept || !(matches!(relation, Relation::Unwanted | Relation::Left) && deletes_data(&volume)) {
-        // The volume's data is no longer to be deleted, and its node has not deleted it yet. So the cleaner Pod must
-        // go.
+        // The volume's data is not to be deleted now. If a cleaner Pod is left from an earlier decision, delete it so
+        // that it does not remove the data.
         if let Some(pod) = find_cleaner(view, &volume)
             && delete_pod(&mut plan, view, pod, context.now)?.is_some()
         {
@@ -98,7 +98,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// Lets a deleted VolumeAttributesClass go once no claim and no volume names it.
+/// Removes the finalizer of a deleted VolumeAttributesClass once no claim and no volume names the class.
 pub fn release_attributes_class(view: &View<'_>, key: &Key) -> Result<Plan, LoadError> {
     const REFERENCES: [&[&str]; 3] = [
         &["spec", "volumeAttributesClassName"],
@@ -196,7 +196,7 @@ fn is_reusable(volume: &Loaded<kind::PersistentVolume>) -> bool {
     volume.annotation(PROVISIONED_BY).is_none_or(|provisioner| is_retained && provisioner != LOCAL_VOLUMES)
 }
 
-/// Whether the data should go with the claim, although no provisioner or driver is responsible for it.
+/// Whether the data should be deleted with the claim, although no provisioner or driver is responsible for deleting it.
 fn lacks_deleter(volume: &Loaded<kind::PersistentVolume>) -> bool {
     volume.fields().persistent_volume_reclaim_policy() == "Delete"
         && volume.fields().csi_driver().is_empty()
@@ -222,7 +222,8 @@ fn find_end_of_keeping(
     Ok(since.map(|since| since.plus_secs(view.settings.history_window_secs)).filter(|end| now < *end))
 }
 
-/// Returns the key of the volume's cleaner Pod. An undo looks for this Pod, and binds no claim to a volume that has it.
+/// Returns the key of the volume's cleaner Pod. An undo looks for this Pod too, and does not bind a restored claim to
+/// the volume if the Pod exists.
 fn cleaner_key(view: &View<'_>, volume: &Loaded<kind::PersistentVolume>) -> Option<Key> {
     view.cluster.key("", "pods", NAMESPACE, &format!("delete-{}", volume.name()))
 }
@@ -251,8 +252,9 @@ fn find_heir(
     Ok(None)
 }
 
-/// Has the node remove the directory, and removes the volume after that, or at once if the node is gone or another volume
-/// has the directory. `is_early` says that a user or the node has deleted a volume that would still be kept.
+/// Has the node remove the directory, and deletes the volume after that, or at once if the node is gone or another
+/// volume uses the directory. `is_early` says that a user or the node has deleted the volume while it was still being
+/// kept for an undo.
 fn clean(
     mut plan: Plan,
     view: &View<'_>,
@@ -272,16 +274,16 @@ fn clean(
 
     if is_done || heir.is_some() || view.cluster.node(node).is_none() {
         rely_on_absent_node(&mut plan, view.cluster, node);
-        // The Pod belongs to the volume and goes with it.
+        // The volume owns its cleaner Pod, so garbage collection deletes that Pod.
         plan.delete(&volume.key, volume.revision);
         return Ok(plan);
     }
 
     if view.cluster.get(&key).is_none() {
         // An admission rule against deleting the volume is meant to protect its data, but the data is deleted before
-        // the volume. So a trial plan asks admission about the volume's deletion now. That deletion is never written:
-        // the trial is returned only if admission has refused the deletion, or so that the runtime fetches the missing
-        // answers of webhooks.
+        // the volume. So ask admission about the volume's deletion now, in a trial plan that is never committed. The
+        // trial is returned in only two cases: admission has refused the deletion, or webhooks have yet to answer, and
+        // the caller has to ask them and reconcile again.
         let mut trial = Plan::nothing();
         let request = trial.begin_group();
         trial.delete(&volume.key, volume.revision);

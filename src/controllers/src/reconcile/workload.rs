@@ -1,9 +1,11 @@
-//! Workloads: exactly `replicas` slots, index 0 upwards, each filled by one Pod.
+//! The controller of Workloads. A Workload has exactly `replicas` numbered *slots*, from index 0 upwards, and each slot
+//! is filled by one Pod.
 //!
-//! A slot keeps its id when its Pod is replaced. To move a slot, an unbound replacement Pod is created that names the
-//! Pod it replaces; the scheduler binds it, deletes the old Pod and updates the slot in one transaction. A Pod that may
-//! stay on its node is never moved, unless a client has requested to spread the Pods again: then they move one after
-//! the other, and the scheduler refuses moves that make no difference. A slot's id is called its *placement id*.
+//! A slot has a *placement id*, which stays the same when its Pod is replaced. To move a slot to another node, this
+//! controller creates an unbound replacement Pod that names the Pod it replaces. The scheduler binds the replacement,
+//! deletes the old Pod and updates the slot in one transaction. A Pod that may stay on its node is never moved, unless
+//! a client has requested a number of moves to *spread* the Pods evenly. Then they move one after the other, and the
+//! scheduler refuses moves that make no difference.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -42,7 +44,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(refusal) = plan_slots(&mut plan, view, key, Reach::All, &mut context.clone())? else { return Ok(plan) };
 
     // Admission has refused to store the changed Workload, so plan again without the Pods that depend on that change.
-    // The Pod of a slot that is not stored would be deleted again, and a move that is not counted would be repeated.
+    // Otherwise the Pod of a new slot would be deleted again because the status lacks that slot, and a move would be
+    // repeated because the number of requested moves was not reduced.
     let mut reduced = Plan::nothing();
     reduced.requeue_at = plan.requeue_at;
     reduced.events.push(refusal);
@@ -50,7 +53,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(reduced)
 }
 
-/// Fills the plan. Returns an Event if admission refuses a change of the Workload that Pods of the plan depend on.
+/// Fills the plan. If the plan creates Pods that depend on a change of the Workload, and admission refuses that change,
+/// it returns an Event about the refusal.
 fn plan_slots(
     plan: &mut Plan,
     view: &View<'_>,
@@ -121,8 +125,8 @@ fn plan_slots(
             plan.rely_on(key, workload.revision);
         }
     } else {
-        // Let a plan that changes only counts be merged with later ones. The status lists all slots, so a large
-        // Workload must not be written again for each Pod that starts.
+        // If only the status's counts of Pods change, let the write be delayed and merged with later ones. The status
+        // lists all slots, so a large Workload must not be written again for each Pod that starts.
         let counts = same_but_counts(workload.value.get("status"), &status);
         plan.can_wait = counts && moves == moves_left && plan.writes.is_empty();
         field::set(&mut workload.value, &["status"], status);
@@ -305,8 +309,9 @@ impl SlotReconciler<'_, '_> {
             (Some(reason), None) => {
                 self.create_pod(&slot, &[(REPLACES, &pod.uid), (MESSAGE, &reason)], context)?;
             }
-            // A replacement that only spreads the Pods better may never find a node, so it is dropped for one that is
-            // needed.
+            // The Pod has to move, so discard a waiting replacement that has an outdated spec or was only meant to
+            // spread the Pods, and create another. The scheduler may never bind a replacement that is meant for
+            // spreading.
             (Some(reason), Some(waiting)) if !self.is_current(&waiting) || spreads(&waiting) => {
                 if self.discard_pod(&waiting, context)? {
                     self.create_pod(&slot, &[(REPLACES, &pod.uid), (MESSAGE, &reason)], context)?;
@@ -317,7 +322,8 @@ impl SlotReconciler<'_, '_> {
                     self.moves_left = 0;
                 }
             }
-            // The reason has passed and the replacement is not bound yet: the old Pod stays.
+            // There is no longer a reason to move, and the replacement is not bound yet. So discard it, and keep the
+            // old Pod.
             (None, Some(waiting)) => {
                 self.discard_pod(&waiting, context)?;
             }
@@ -350,7 +356,8 @@ impl SlotReconciler<'_, '_> {
         (!self.is_current(pod) && !node.is_empty()).then(|| "the workload's spec changed".to_owned())
     }
 
-    /// Moves one Pod off the node that holds most of them, if moves were requested and the last one has started.
+    /// Moves one Pod off the node that has the most Pods of this Workload, if requested moves are left and the Pod of
+    /// the previous move has started.
     fn spread(&mut self, slots: &BTreeMap<i64, Slot>, context: &mut ReconcileContext) -> Result<(), LoadError> {
         if self.moves_left == 0 {
             return Ok(());

@@ -24,8 +24,8 @@ fn describe(question: &Question) -> String {
     format!("{} {}/{}", question.operation.word(), question.kind.plural, question.subresource)
 }
 
-/// Installs a webhook that refuses one kind of request, such as `UPDATE pods/status`. Returns the list in which the
-/// webhook records every request, with the service account of the controller that makes it.
+/// Installs a webhook that refuses one kind of request, such as `UPDATE pods/status`. Returns a list in which the
+/// webhook records every request, together with the service account of the requesting controller.
 fn refuse(world: &mut World, refused: &'static str) -> Arc<Mutex<Vec<String>>> {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let noted = Arc::clone(&requests);

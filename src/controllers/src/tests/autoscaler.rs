@@ -1,5 +1,5 @@
-//! Tests of autoscalers, with agents that report the usage of the Pods. A *world* is a cluster in memory with its
-//! controllers, and an *adapter* is a server of custom or external metrics.
+//! Tests of HorizontalPodAutoscalers, with agents that report the usage of the Pods. A *world* is a cluster in memory
+//! with its controllers, and an *adapter* is a server of custom or external metrics.
 
 use std::sync::Arc;
 
@@ -382,7 +382,8 @@ fn a_late_answer_counts_unless_the_target_was_scaled_meanwhile() {
         assert_eq!(replicas(&world, &web_key), scaled);
         run(&mut world);
 
-        // Edit the autoscaler's spec, so that the next evaluation begins at once, while the answer is still fresh.
+        // Answer the open request. Then edit the autoscaler's spec, so that the next evaluation begins at once, before
+        // that answer expires.
         adapter.answer(&["2m"]);
         world.cluster_ms += 1_000;
         world.change(&key, |autoscaler| autoscaler["spec"]["maxReplicas"] = json!(9));

@@ -37,8 +37,8 @@ fn budget_key() -> Key {
     World::key("policy", "poddisruptionbudgets", "default", "all")
 }
 
-/// Evicts one Pod after the other under `maxUnavailable: 1`, while the earlier ones terminate. Returns how many could
-/// be evicted.
+/// Evicts one Pod after the other under a budget with `maxUnavailable: 1`, while the earlier Pods are still
+/// terminating. Returns how many could be evicted.
 fn count_evictions(world: &mut World) -> usize {
     world.put(&budget_key(), json!({"metadata": {"generation": 1}, "spec": {"maxUnavailable": 1, "selector": {}}}));
 

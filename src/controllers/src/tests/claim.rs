@@ -1,5 +1,6 @@
 //! Tests of PersistentVolumeClaims, the volumes that they get, and the deletion of both. A *world* is a cluster in
-//! memory with its controllers. A *cleaner* is the Pod that deletes the directory of a volume.
+//! memory with its controllers. A volume of the built-in provisioner is a directory on one node, and its *cleaner* is
+//! the Pod that deletes that directory.
 
 use quilt_proto::Key;
 use quilt_values::volumes::{ATTRIBUTES_PROTECTION, SELECTED_NODE};
@@ -21,7 +22,7 @@ pub(super) fn claim(world: &mut World, mode: &str, storage: &str) -> Key {
     key
 }
 
-/// Stores a new Pod that uses the claim.
+/// Stores a new Pod that uses the claim `data`.
 pub(super) fn pod(world: &mut World) -> Key {
     let key = World::key("", "pods", "default", "db");
     let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
@@ -170,8 +171,8 @@ fn data_that_is_not_wanted_is_deleted_at_once() {
     }
 }
 
-/// The data of a deleted claim is kept for a while, so that the deletion can be undone. If a user or the agent deletes
-/// the volume during that time, an Event reports it.
+/// The data of a deleted claim is kept for a while, so that the deletion can be undone. If a user or the node's agent
+/// deletes the volume during that time, an Event reports it.
 #[test]
 fn an_early_deletion_has_an_event() {
     let (mut world, volume, claim) = bound_volume();
@@ -211,7 +212,7 @@ fn a_volume_leaves_its_directory_to_another_with_the_same_handle() {
         csi["volumeAttributes"]["node"] = json!(node);
         world.put(&World::key("", "persistentvolumes", "", "heir"), json!({"spec": {"csi": csi}}));
 
-        // The agent reports that it may not delete the data.
+        // Act as the node's agent, which reports in the cleaner's status that it may not delete the data.
         world.change(&cleaner, |pod| pod["status"]["message"] = json!("refused"));
         world.settle();
         assert_eq!(world.get(&volume).is_none(), is_left, "{node}");
@@ -274,8 +275,8 @@ pub(super) fn select_node(world: &mut World, claim: &Key, node: &str) {
     world.settle();
 }
 
-/// Stores a volume of the driver `disks`, which a provisioner has made for the claim or a scheduler has reserved for
-/// it.
+/// Stores a volume of the driver `disks` that names the claim `data`, as if a provisioner had made it for that claim or
+/// a scheduler had reserved it.
 pub(super) fn reserved_volume(world: &mut World, name: &str) -> Key {
     let key = World::key("", "persistentvolumes", "", name);
     let claim = json!({"namespace": "default", "name": "data", "uid": "uid-persistentvolumeclaims-data"});

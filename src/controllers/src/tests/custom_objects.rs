@@ -80,9 +80,9 @@ fn custom_objects_are_owners_and_dependents() {
     }
 }
 
-/// An object is not garbage collected for a missing owner whose kind or version is not served, nor if the object was
-/// created before the owner's kind was served. An object that was created later is collected once the version in its
-/// owner reference is served.
+/// An object is not garbage collected if its missing owner has a kind or version that is not served. Nor is it if it
+/// was created before the owner's kind was served. An object that was created later is collected once the version in
+/// its owner reference is served.
 #[test]
 fn owners_that_are_not_served_do_not_count_as_deleted() {
     let mut world = World::new();
@@ -114,9 +114,10 @@ fn owners_that_are_not_served_do_not_count_as_deleted() {
     assert!(world.get(&child).is_some());
 }
 
-/// An earlier release has stored a definition without serving it, and Secrets that were imported with their references to
-/// custom objects of another cluster. After the upgrade these Secrets stay, also when their owners are imported under new
-/// uids. Objects that are created from then on are deleted after their owners.
+/// An earlier release of quiltd has stored a definition without serving it. It has also stored Secrets that were
+/// imported from another cluster, with owner references to custom objects there. After the upgrade these Secrets stay,
+/// also when their owners are imported under new uids. Objects that are created from then on are deleted after their
+/// owners.
 #[test]
 fn objects_from_before_an_upgrade_outlive_it() {
     let mut world = World::new();
@@ -241,7 +242,8 @@ fn only_established_definitions_delete_objects() {
     assert_eq!(world.get(&loser).expect("held")["metadata"]["finalizers"], json!(["example.com/hold"]));
 }
 
-/// A restore brings an owner, a namespace or a definition back with its uid. Deletions that were planned before then fail.
+/// Restoring a deleted owner, namespace or definition brings it back with its uid. A plan that was made before the
+/// restore, and deletes that object's dependents or content, must then fail to commit.
 #[test]
 fn a_restore_stops_planned_deletions() {
     let namespace = World::key("", "namespaces", "", "default");

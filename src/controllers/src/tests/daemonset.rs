@@ -207,7 +207,8 @@ fn an_ended_pod_is_replaced_after_a_pause() {
 }
 
 /// Mixes random changes of nodes and templates, changes of the leader, and transactions of the controller that are
-/// committed late. No more than `maxSurge` nodes ever have several Pods that are not being deleted.
+/// committed late. At no time do more than `maxSurge` nodes have several Pods, not counting Pods that are being
+/// deleted.
 #[test]
 fn random_histories_keep_one_pod_on_each_node() {
     for seed in 0..16_u128 {

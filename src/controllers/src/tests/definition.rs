@@ -41,8 +41,8 @@ fn group_key(group: &str) -> Key {
     World::key("apiextensions.k8s.io", "customresourcedefinitions", "", group)
 }
 
-/// One write accepts the names, sets the finalizer and establishes the definition. After it nothing is left to do, and
-/// no definition is loaded to find that out.
+/// One write accepts the names, sets the finalizer and establishes the definition. The next reconcile finds from the
+/// cache alone that nothing is left to do, without loading any definition.
 #[test]
 fn one_write_establishes_a_definition() {
     let mut world = World::new();
@@ -75,7 +75,8 @@ fn one_write_establishes_a_definition() {
     assert!(world.plan(Controller::Definition, &group_key("example.com")).writes.is_empty());
 }
 
-/// A definition that the API has established together with its first objects needs no further write.
+/// The API can establish a definition itself, when it stores the definition together with its first custom objects.
+/// Such a definition needs no further write.
 #[test]
 fn a_definition_may_be_established_already() {
     let mut world = World::new();
@@ -104,7 +105,7 @@ fn definitions_need_valid_certificates_for_their_webhook() {
     assert_eq!(condition(&world, &key, "Established"), ("True".into(), "InitialNamesAccepted".into()));
 }
 
-/// An earlier release has stored definitions without a status.
+/// A definition without a status, as an earlier release of quiltd stored it, gets one and is established.
 #[test]
 fn definitions_without_a_status_are_established() {
     let mut world = World::new();

@@ -51,7 +51,7 @@ fn nothing_is_deleted_for_a_node_that_has_returned() {
     world.settle();
     world.run_pods("n1");
 
-    // A DaemonSet deletes only those Pods of a missing node that are not bound.
+    // Leave the DaemonSet's Pod unbound, because of a missing node's Pods a DaemonSet deletes only the unbound ones.
     works.push((Controller::DaemonSet, daemon_set(&mut world, &json!({"type": "OnDelete"}), &json!({}))));
     world.settle();
     works.push((Controller::Volume, create_left_volume(&mut world, "Delete")));

@@ -1,5 +1,5 @@
-//! Tests which writes for Services, garbage, namespaces and storage are dropped together when admission refuses or
-//! mutates one of them.
+//! Tests which other writes a controller drops, and which it still makes, when admission refuses or mutates one of its
+//! writes. Covers the controllers of Services, garbage collection, namespaces and storage.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

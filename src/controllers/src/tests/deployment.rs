@@ -1,4 +1,4 @@
-//! Tests of Deployments and `ReplicaSets`.
+//! Tests of Deployments and `ReplicaSets` (*sets*).
 
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::{hooks, validate};
@@ -157,8 +157,8 @@ fn a_rollback_reuses_the_old_set() {
     assert_eq!(first["metadata"]["annotations"]["deployment.kubernetes.io/revision-history"], "1");
 }
 
-/// An earlier release has filled in `hostPort` in the template of a Deployment or of its `ReplicaSet`. If the two
-/// templates differ only in that, no rollout starts.
+/// An earlier release of quiltd filled in `hostPort` as a default, so it may be set in the template of a Deployment but
+/// not of its `ReplicaSet`, or the reverse. If the two templates differ only in that, no rollout starts.
 #[test]
 fn host_ports_of_an_earlier_release_restart_nothing() {
     let mut world = World::new();
@@ -486,7 +486,8 @@ fn a_replication_controller_keeps_its_pods() {
     assert_eq!(active(&world), 0);
 }
 
-/// Pods with a large template are created by several transactions, each of which the state machine accepts.
+/// Pods with a large template are created by several transactions, each small enough for the Raft state machine to
+/// accept it.
 #[test]
 fn large_pods_are_created_in_parts() {
     let mut world = World::new();

@@ -227,8 +227,8 @@ fn an_index_has_its_own_limit() {
     assert_eq!(reason(&world, &key, "Failed"), "FailedIndexes");
 }
 
-/// The rule for an exit code fails the index at once, and more failed indexes than allowed fail the Job. Its other Pods
-/// are stopped and count as failed.
+/// A `podFailurePolicy` rule with the action `FailIndex` fails an index at once, and more failed indexes than
+/// `maxFailedIndexes` fail the Job. The Job's other Pods are stopped and count as failed.
 #[test]
 fn too_many_failed_indexes_fail_the_job() {
     let mut world = world();
@@ -306,7 +306,8 @@ fn a_success_policy_stops_the_other_pods() {
     assert_eq!(status(&world, &key)["failed"], Value::Null);
 }
 
-/// A suspended Job has no Pods. Those that are stopped are not failures, and a resumed Job starts anew.
+/// A suspended Job has no Pods. The Pods that a suspension stops do not count as failed, and a resumed Job gets a new
+/// `startTime`.
 #[test]
 fn a_job_is_suspended_and_resumed() {
     let mut world = world();
@@ -389,7 +390,7 @@ fn a_deleted_pod_is_counted_before_it_is_gone() {
     }
 }
 
-/// The Pods of a deleted Job are deleted with it, or stay without its finalizer.
+/// The Pods of a deleted Job are deleted with it, or are orphaned. Either way they lose the Job's finalizer.
 #[test]
 fn a_deleted_job_holds_no_pods() {
     for (finalizer, left) in [(None, 0), (Some("foregroundDeletion"), 0), (Some("orphan"), 2)] {

@@ -15,8 +15,8 @@ use crate::world::World;
 
 const SEEDS: u64 = 60;
 
-/// At every revision a Job has no more Pods than it may. When it has finished, it has counted every Pod that it ever
-/// had.
+/// After every transaction, a Job has no more running Pods than its `parallelism` and `completions` allow. When it has
+/// finished, it has counted every Pod that it ever had.
 #[test]
 fn every_pod_is_counted_once() {
     for seed in 0..SEEDS {
@@ -81,7 +81,8 @@ fn every_pod_is_counted_once() {
                 }
             }
 
-            // The controller may be stopped after any of its transactions.
+            // Run only a random number of steps, because the controller may be interrupted after any of its
+            // transactions.
             for _ in 0..draw(12) {
                 if world.step() == Some(true) {
                     check(&world);

@@ -68,8 +68,8 @@ fn pending(world: &World, namespace: &Key) -> Vec<String> {
     pending.map(|condition| format!("{}: {}", text(condition, "reason"), text(condition, "message"))).collect()
 }
 
-/// Pods are deleted first, while the objects they may use still exist; then the rest. Nothing is created meanwhile, and
-/// the conditions say what remains and which finalizers hold it.
+/// When a namespace is deleted, its Pods are deleted first, while the objects they may use still exist; then the rest.
+/// Nothing is created meanwhile, and the namespace's conditions say what remains and which finalizers hold it.
 #[test]
 fn pods_are_deleted_before_the_objects_they_use() {
     let mut world = World::new();
@@ -127,7 +127,8 @@ fn pods_are_deleted_before_the_objects_they_use() {
     assert_eq!(world.get(&key), None);
 }
 
-/// Objects with finalizers, however many, do not keep the others from being deleted.
+/// In a namespace that is being deleted, objects with finalizers, however many, do not keep the other objects from
+/// being deleted.
 #[test]
 fn objects_with_finalizers_do_not_block_others() {
     let mut world = World::new();
@@ -309,8 +310,8 @@ fn a_changed_ca_is_repaired_and_does_not_spread() {
     }
 }
 
-/// Roles, bindings and priority classes that tools look up exist in every cluster. Deleted ones are created again, and
-/// roles of earlier releases get their rules.
+/// The default roles, bindings and priority classes that Kubernetes tools look up exist in every cluster. Deleted ones
+/// are created again, and default roles that an earlier release of quiltd has stored get their missing rules.
 #[test]
 fn every_cluster_has_the_objects_that_tools_look_up() {
     let mut world = World::new();

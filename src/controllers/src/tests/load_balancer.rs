@@ -81,8 +81,8 @@ fn addresses_follow_the_ready_nodes() {
     assert_eq!(quilt_values::condition::get(&world.get(&web).expect("present"), CONDITION), None);
 }
 
-/// If one node sends no heartbeats, its address is removed from the Service. If all nodes are silent, they are more
-/// likely cut off than down, and their addresses stay.
+/// If one node sends no heartbeats, its address is removed from the Service. If no node sends any, they are more likely
+/// cut off from the control plane than down, so the Service keeps the addresses that it has.
 #[test]
 fn an_outage_does_not_empty_the_list() {
     let (mut world, _) = world_with_two_nodes();
@@ -178,8 +178,8 @@ fn other_controllers_keep_their_addresses() {
     assert_eq!(addresses(&mut world, &next), BOTH, "the port is free again");
 }
 
-/// While no node can carry its traffic, a Service keeps the placeholder address that the API has given it. Once a node
-/// can, the node's address replaces the placeholder, which is released.
+/// While no node can carry a Service's traffic, the Service has a placeholder address that the API has allocated from a
+/// pool. Once a node can, the node's address replaces the placeholder, which is released.
 #[test]
 fn an_address_of_the_pool_is_released() {
     let mut world = World::new();

@@ -1,4 +1,5 @@
-//! Tests of the Pods on a silent, tainted or missing node, also while admission refuses writes.
+//! Tests of the Pods on a node that sends no heartbeats, is tainted or is missing, also while admission refuses writes.
+//! The controller *marks* the Pods of a node without heartbeats by setting their condition `Ready` to false.
 
 use quilt_objects::admission::review::{Operation, Question};
 use quilt_proto::Key;

@@ -1,4 +1,5 @@
-//! Tests with a planted bug: a controller that acts on a stale view. The number of Pods reveals it.
+//! Tests with a planted bug: the writes of a controller are committed although they were based on outdated state. The
+//! number of Pods reveals the bug.
 //!
 //! A *plan* is the one transaction that a reconcile returns. Its *compares* are its preconditions: they reject the plan
 //! if the objects that it was based on have changed.

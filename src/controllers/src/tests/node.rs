@@ -14,8 +14,8 @@ fn register(world: &mut World, name: &str) -> Key {
 }
 
 /// Writes the condition `Ready` as an agent's first heartbeat after a change of its readiness does. A real heartbeat
-/// then also updates the leader's table of heartbeats. This function leaves that out, because the Node object alone
-/// must suffice.
+/// also updates the times of the last heartbeats, which the leader keeps in memory. This function leaves that out, to
+/// check that the write to the Node object alone counts as a heartbeat.
 fn report(world: &mut World, node: &Key, status: &str, reason: &str) {
     let now = world.now.rfc3339();
     let ready = json!({"type": "Ready", "status": status, "reason": reason, "lastHeartbeatTime": now});
@@ -36,8 +36,8 @@ fn is(status: &str, reason: &str, taints: &[&str]) -> (String, String, Vec<Strin
     (status.into(), reason.into(), taints.iter().map(|taint| (*taint).to_owned()).collect())
 }
 
-/// The taints of an unreachable node. They lack `NoExecute`, because nothing is evicted while no node is ready, as in
-/// these tests.
+/// The taints of an unreachable node in these tests. There is none with the effect `NoExecute`, because these tests
+/// have no other ready node, and nothing is evicted while no node is ready.
 const UNREACHABLE: [&str; 1] = ["node.kubernetes.io/unreachable:NoSchedule"];
 
 /// A node joins when the leader has been leading for longer than the heartbeat timeout. It is not ready when it

@@ -95,8 +95,8 @@ fn a_node_that_does_not_return_is_emptied() {
     assert_eq!(evicted(&world, &names[1..]), 0);
 }
 
-/// An outage removes the evicting taint from a node that had failed before the outage. An Event says why its Pods stay,
-/// once.
+/// An outage removes the `NoExecute` taint from a node that had failed before the outage. A single Event says why the
+/// node's Pods stay.
 #[test]
 fn an_outage_ends_evictions_that_have_begun() {
     let (mut world, names) = cluster(2, 60);
@@ -185,7 +185,7 @@ fn downtime_counts_against_no_node() {
     }
 }
 
-/// Elects a follower that has a copy of the leader's table of heartbeats.
+/// Elects a follower that has a copy of the leader's in-memory table of the nodes' last heartbeats.
 fn hand_over(world: &mut World) {
     let mut next = world.listed();
     next.settings = world.settings;
@@ -193,15 +193,15 @@ fn hand_over(world: &mut World) {
     *world = next;
 }
 
-/// Lets the leader lose its lease, and get it back.
+/// Lets the Raft leader lose its leader lease, and get it back.
 fn renew_lease(world: &mut World) {
     world.heartbeats.lost();
     world.heartbeats.gained(world.cluster_ms);
     world.restart();
 }
 
-/// The Pod is evicted once leaders have served for the node's timeout of 40 s and the Pod's toleration of 60 s, however
-/// often their service is interrupted.
+/// The Pod of a silent node is evicted once the time with a working leader adds up to the heartbeat timeout of 40 s
+/// plus the Pod's toleration of 60 s, however often leadership is interrupted.
 #[test]
 fn breaks_in_leadership_restart_no_clock() {
     for resume in [hand_over, renew_lease] {
@@ -220,8 +220,8 @@ fn breaks_in_leadership_restart_no_clock() {
     }
 }
 
-/// When enough nodes have returned for evictions to be allowed again, the nodes that are still silent get a whole
-/// heartbeat timeout, even if the leader changes meanwhile.
+/// Evictions stop while too many nodes are silent. When enough have returned for evictions to resume, the nodes that
+/// are still silent get another whole heartbeat timeout, even if the leader changes meanwhile.
 #[test]
 fn an_election_does_not_shorten_the_time_to_return() {
     let (mut world, names) = cluster(5, 0);

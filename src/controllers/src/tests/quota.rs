@@ -104,7 +104,7 @@ fn a_quota_is_never_exceeded() {
                 _ => {}
             }
 
-            // Controllers may be interrupted at any time.
+            // Run only a random number of steps, because controllers may be interrupted at any time.
             for _ in 0..rng.index(12) {
                 if world.step().is_none() {
                     break;

@@ -1,6 +1,7 @@
 //! Tests of what controllers do after a *plan* (the transaction of one reconcile) was refused as a whole, for example
-//! for lack of storage space, and that no plan is too large to be accepted. A test sets `world.allowance` to tell the
-//! controllers that their last plan was refused, or how many objects the next may create.
+//! for lack of storage space, and that no plan is too large to be accepted. A test sets the *allowance*,
+//! `world.allowance`, to tell the controllers that their last plan was refused, or how many objects the next may
+//! create.
 
 use quilt_proto::Key;
 use quilt_values::condition;
@@ -89,7 +90,8 @@ fn billions_of_pods_are_not_built() {
     assert_eq!(world.plan(Controller::StatefulSet, &key).refusal.as_deref(), Some("no room"));
 }
 
-/// Adopting all the Pods at once would take more writes than a transaction may have.
+/// Orphaned Pods are adopted by several plans if adopting them all at once would take more writes than a transaction
+/// may have.
 #[test]
 fn many_orphans_are_adopted_in_steps() {
     let mut world = World::new();

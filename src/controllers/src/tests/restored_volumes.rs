@@ -1,4 +1,5 @@
-//! Tests of volumes whose deletion was under way in the backup from which the control plane was restored.
+//! Tests of PersistentVolumes after the control plane was restored from a backup that was taken during their deletion.
+//! Such a volume gets the reclaim policy `Retain`, until a user confirms the deletion by setting `Delete` again.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};

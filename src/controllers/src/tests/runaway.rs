@@ -1,5 +1,5 @@
-//! Tests that an owner, such as a ReplicaSet, which keeps repeating its work without converging is slowed down by
-//! growing pauses or stopped, and reports why.
+//! Tests of owners, such as ReplicaSets, that keep repeating their work without converging. Such an owner is slowed
+//! down by growing pauses or is stopped, and reports why.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

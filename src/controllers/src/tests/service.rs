@@ -62,8 +62,8 @@ fn endpoints_follow_pods() {
     assert!(world.all("discovery.k8s.io", "endpointslices").is_empty());
 }
 
-/// A headless Service publishes the host names of its Pods. On request it also publishes Pods that are not ready or are
-/// terminating.
+/// A headless Service publishes the host names of its Pods. With `publishNotReadyAddresses` it also publishes Pods that
+/// are not ready or are terminating.
 #[test]
 fn endpoints_of_headless_services() {
     let mut world = World::new();
@@ -276,7 +276,8 @@ fn endpoints_stay_in_their_slices() {
     assert_eq!(slice_lengths(&world), [0]);
 }
 
-/// Changes to Endpoints that are larger than a slice are batched for a second. The slices get each change at once.
+/// Changes to Endpoints with more addresses than fit into a slice are batched for up to a second. The slices get each
+/// change at once.
 #[test]
 fn large_endpoints_pause_between_writes() {
     let (mut world, _) = large_service(150, "");

@@ -352,7 +352,8 @@ fn check_step(world: &World, key: &Key, before: &[(Key, Value)], at: &str) {
     for (key, pod) in before {
         let runs = pod["spec"]["nodeName"].is_string() && pod["status"]["phase"] == "Running";
         let is_there = after.iter().any(|(after, _)| after == key);
-        // The agent leaves the removal of a deleted Pod to the control plane once its grace period is over.
+        // A deleted Pod whose grace period is over counts as ended, because this node's agent leaves the removal of
+        // such a Pod to the control plane.
         let ended =
             pod["metadata"]["deletionTimestamp"].as_str().is_some_and(|end| end <= world.now.rfc3339().as_str());
         assert!(is_there || !runs || ended, "{at}: {key:?} was removed while it runs");

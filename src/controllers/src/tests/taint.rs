@@ -38,8 +38,8 @@ fn staying(world: &World) -> Vec<String> {
 }
 
 /// A Pod without a toleration is evicted at once, and a Pod whose toleration has a time limit after that time, even
-/// across a change of leader. The first toleration that matches a taint counts. A Pod that is bound later has its full
-/// time.
+/// across a change of leader. The first toleration that matches a taint counts. For a Pod that is bound after the taint
+/// was added, the time counts from its binding.
 #[test]
 fn pods_leave_when_their_toleration_ends() {
     let mut world = World::new();
@@ -119,9 +119,9 @@ fn slots_leave_a_tainted_node() {
     assert_eq!(replacement["metadata"]["annotations"]["quilt.sh/message"], "node n1 has taint mine");
 }
 
-/// On a node that sends no heartbeats, a deleted Pod whose owner may reuse its name, such as a StatefulSet, stays until
-/// the node gets the out-of-service taint. On a node that is ready, that taint evicts Pods but does not remove them by
-/// force.
+/// Some owners, such as StatefulSets, reuse the names of their Pods. On a node that sends no heartbeats, a deleted Pod
+/// of such an owner stays until the node gets the out-of-service taint. On a node that is ready, that taint evicts Pods
+/// but does not remove them by force.
 #[test]
 fn out_of_service_removes_pods() {
     const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
@@ -182,7 +182,7 @@ fn a_job_ignores_disruptions() {
     world.settle();
     world.delete(&World::key("", "nodes", "", "n2"));
     world.pass(600, &["n1"]);
-    // The Job backs off from ignored failures too.
+    // Wait for the backoff before the next Pod, which applies even after failures that the policy ignores.
     world.pass(20, &["n1"]);
     let third = running(&world).remove(0);
     assert_ne!(second, third);

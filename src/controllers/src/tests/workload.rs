@@ -142,8 +142,9 @@ fn slots_leave_an_unreachable_node_after_the_grace_period() {
     assert_eq!(slots(&world, &key).len(), 1);
 }
 
-/// When a node is drained, its slots get replacements at once, and other Pods are evicted within disruption budgets. A
-/// run of the controllers that a client has requested does not wait for the grace period of an unreachable node either.
+/// When a node is drained, its slots get replacements at once, and other Pods are evicted within disruption budgets.
+/// Likewise, if a client requests an immediate run of the controllers (`Urgency::Now`), the slots of an unreachable
+/// node get replacements without waiting for the grace period.
 #[test]
 fn draining_and_requested_runs_do_not_wait() {
     let mut world = World::new();
@@ -282,8 +283,8 @@ fn requested_moves_are_made_one_after_the_other() {
     assert_eq!(after[..2], before[..2], "the highest indexes have moved");
 }
 
-/// If the scheduler finds no node that would spread the Pods more evenly, the Pod stays and the remaining moves of the
-/// rebalance are dropped. A drain takes precedence over a move.
+/// A client can request a number of moves to spread a Workload's Pods evenly. If the scheduler finds no node that would
+/// improve the spread, the Pod stays and the remaining moves are dropped. A drain takes precedence over such a move.
 #[test]
 fn a_move_that_makes_no_difference_is_dropped() {
     let mut world = World::new();

@@ -90,7 +90,7 @@ impl Adapted<'_, '_> {
         let plural = plural.ok_or_else(|| failed(format!("no matches for kind {kind:?} in group {group:?}")))?;
         let resource = if group.is_empty() { plural } else { format!("{plural}.{group}") };
 
-        // An autoscaler sees no namespace but its own, whatever it names.
+        // A metric of a Namespace is always read for the autoscaler's own namespace, whichever one the spec names.
         let path = if resource == "namespaces" { vec!["metrics", name] } else { vec![resource.as_str(), object, name] };
         let values = self.read(CUSTOM, &path, &[("metricLabelSelector", self.selector()?)], failed)?;
         let [(_, value)] = values[..] else {

@@ -1,5 +1,7 @@
 //! Limits how fast an autoscaler follows its metrics: by stabilization windows, scaling policies, and its range of
 //! replicas.
+//!
+//! A *recommendation* is the number of replicas that the metrics ask for, before these limits are applied.
 
 use std::cmp::{max, min};
 
@@ -205,7 +207,8 @@ mod tests {
         assert_eq!(decide(0, 6, &old), (1, "ReadyForNewScale", "TooFewReplicas"));
     }
 
-    /// Policies count what has changed in their period, and windows hold back both directions.
+    /// Policies count the replicas that were added or removed in their period, and a stabilization window also holds
+    /// back scaling up.
     #[test]
     fn behavior() {
         let policy = |kind: &str, value: i64| json!({"type": kind, "value": value, "periodSeconds": 60});

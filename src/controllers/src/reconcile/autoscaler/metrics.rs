@@ -1,5 +1,6 @@
 //! Evaluates the metrics of an autoscaler: which number of replicas each of them proposes. Resource metrics are
-//! computed here from the usage that nodes report, and the other types are asked of metrics adapters.
+//! computed here from the usage that nodes report. The other types come from *adapters*, the API servers of custom and
+//! external metrics.
 
 use quilt_proto::usage::{Measured, PodUsage};
 use quilt_values::amounts::{Amounts, List};
@@ -20,7 +21,7 @@ const CPU_INITIALIZATION_SECS: u64 = 300;
 /// An unready Pod whose condition `Ready` last changed within this time after its start counts as never having been
 /// ready.
 const INITIAL_READINESS_SECS: u64 = 30;
-/// Most metrics of one autoscaler that are evaluated. Each may read all Pods of the target.
+/// The maximum number of metrics that are evaluated for one autoscaler, because each may read all Pods of the target.
 const METRICS_MAX: usize = 32;
 /// The default tolerance, a tenth, in billionths.
 const TOLERANCE: i128 = 100_000_000;
@@ -58,7 +59,7 @@ pub(super) struct Recommendation {
 }
 
 impl Recommendation {
-    /// Returns why the metrics allow no decision, if so. While some have failed, replicas may be added, but not
+    /// Returns why the metrics allow no decision, if so. While some metrics have failed, replicas may be added, but not
     /// removed.
     pub(super) fn error(&self, replicas: i64) -> Option<String> {
         let first = self.failures.first()?;

@@ -151,8 +151,8 @@ pub(super) fn propose(
     Ok(proposal(if again.is_within(tolerance) || turns || reverses { current } else { replicas }))
 }
 
-/// Proposes replicas for a metric that is one value: those that bring it to `target`, if `count` replicas have led to
-/// `total`.
+/// Proposes replicas for a metric that is one value for all Pods. The value is `total` with `count` replicas, and the
+/// proposed number brings it to `target`.
 pub(super) fn propose_for_total(total: i128, target: i128, count: i64, current: i64, tolerance: Tolerance) -> i64 {
     let ratio = Ratio { usage: total, target: target.max(1) };
     if current != 0 && ratio.is_within(tolerance) {

@@ -62,7 +62,7 @@ fn find_key(view: &View<'_>, budget: &Object, owner: &Owner) -> Option<Key> {
         ("apps" | "extensions", "ReplicaSet") => "replicasets",
         ("apps" | "extensions", "Deployment") => "deployments",
         ("apps", "StatefulSet") => "statefulsets",
-        // The budget is in the namespace of its Pods, so their references lead from it to the same objects.
+        // Resolve the Pod's owner reference as if the budget had it. That is the same, since both are in one namespace.
         _ => return view.cluster.owner_key(budget, owner).ok(),
     };
     view.cluster.key("apps", resource, budget.namespace(), &owner.name)

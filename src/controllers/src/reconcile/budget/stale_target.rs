@@ -1,5 +1,5 @@
-//! Takes back the condition `DisruptionTarget` of a Pod whose deletion has not followed. A Job would otherwise take a later
-//! failure of that Pod for a disruption.
+//! Sets the condition `DisruptionTarget` of a Pod to false if the deletion that it announces has not followed in time.
+//! A Job would otherwise mistake a later failure of that Pod for a disruption.
 
 use quilt_values::condition;
 use quilt_values::timestamp::Timestamp;

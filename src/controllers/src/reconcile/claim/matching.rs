@@ -25,7 +25,7 @@ pub(super) enum Mismatch {
     AccessMode,
 }
 
-/// Returns why a claim cannot have the free volume that it names. Its selector does not matter.
+/// Returns why a claim cannot have the free volume that it names. The claim's selector is not checked.
 pub(super) fn find_mismatch(volume: &StoredObject, claim: &Loaded<kind::Claim>) -> Option<Mismatch> {
     const ATTRIBUTES_CLASS: [&str; 2] = ["spec", "volumeAttributesClassName"];
     let offered = Volume::read(&volume.value);
@@ -50,8 +50,9 @@ pub(super) fn find_mismatch(volume: &StoredObject, claim: &Loaded<kind::Claim>) 
     }
 }
 
-/// Returns a volume that is reserved for the claim. Otherwise it returns the smallest of the `permitted` volumes with the
-/// fewest access modes, which leaves shared volumes to the claims that need them.
+/// Returns a volume that is reserved for the claim, if there is one. Otherwise it chooses among the `permitted`
+/// volumes: the fewest access modes first, which leaves shared volumes to the claims that need them, and then the
+/// smallest size.
 pub(super) fn find_best_volume(
     view: &View<'_>,
     claim: &StoredObject,

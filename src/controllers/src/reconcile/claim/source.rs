@@ -1,4 +1,5 @@
-//! [`Source`]: the data that the directory of a new claim is filled with, which is another claim's or a backup's.
+//! [`Source`]: the data with which the volume of a new PersistentVolumeClaim is filled, which is another claim's or a
+//! backup's. This applies to the built-in provisioner, whose volumes are directories on a node.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -15,7 +16,8 @@ use crate::view::{LoadError, View};
 pub(super) enum Source {
     /// The directory of another claim. `original` has the name of that claim's volume, and the claim's uid.
     Clone { handle: String, node: String, original: [String; 2] },
-    /// The ConfigMap that names a backup. It is an object of its own, since a StatefulSet may be the one that creates the claim.
+    /// The ConfigMap that names the backup to restore. The request is not a part of the claim, because the claim may be
+    /// created by a StatefulSet instead of the user.
     Backup(StoredObject),
 }
 
@@ -24,8 +26,8 @@ impl Source {
         if let Self::Clone { node, .. } = self { Some(node) } else { None }
     }
 
-    /// Returns the description of the source for the agent. A backup is restored once, so the plan that creates the
-    /// volume deletes its ConfigMap.
+    /// Returns the description of the source for the node's agent, which fills the directory. A backup is restored only
+    /// once, so the plan that creates the volume also deletes the ConfigMap that names the backup.
     pub(super) fn consume(&self, plan: &mut Plan) -> Value {
         match self {
             Self::Clone { handle, original, .. } => json!({"volume": handle, "original": original}),

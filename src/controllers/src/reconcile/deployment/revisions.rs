@@ -1,5 +1,5 @@
-//! The `ReplicaSets` of a Deployment as its history: a set for each new template, revision numbers, and the deletion of old
-//! sets.
+//! The `ReplicaSets` (*sets*) of a Deployment as its history: a set for each new template, revision numbers, and the
+//! deletion of old sets.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -166,7 +166,8 @@ impl Rollout<'_> {
     }
 
     /// Deletes the oldest sets beyond `revisionHistoryLimit`, as far as they are empty. Unlike in Kubernetes, the
-    /// status is written even if admission refuses a deletion: the rollout is complete.
+    /// Deployment's status is written even if admission refuses a deletion, because the rollout is complete all the
+    /// same.
     pub(super) fn prune_old_sets(&mut self) -> Result<(), Stop> {
         let keep = self.before.fields().revision_history_limit().unwrap_or(10);
         let is_alive = |set: &Set| typed::Metadata(&set.loaded.value).deletion_timestamp().is_none();
@@ -189,8 +190,9 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Returns the revision in [`ROLLBACK_TO`]. An annotation that an earlier release of quiltd has seen and ignored
-    /// does not count, since upgrading quiltd must not replace any Pod.
+    /// Returns the revision in [`ROLLBACK_TO`], unless the status has already observed the Deployment's generation. In
+    /// that case an earlier release of quiltd has ignored the annotation, and acting on it now would make an upgrade of
+    /// quiltd replace Pods.
     pub(super) fn find_requested_rollback(&self) -> Option<i64> {
         let is_new = typed::Metadata(&self.before).generation() > self.before.fields().status_observed_generation();
         if !is_new {

@@ -1,4 +1,5 @@
-//! Sizes a Deployment's `ReplicaSets`: in a rolling update, and when `replicas` changes during one.
+//! Sizes a Deployment's `ReplicaSets` (*sets*): in a rolling update, and when `replicas` changes during one. A set is
+//! *active* if its `replicas` is above 0.
 
 use std::cmp::Reverse;
 
@@ -41,8 +42,8 @@ impl Rollout<'_> {
     pub(super) fn scale(&mut self) -> Result<(), Stop> {
         let sizes = self.choose_sizes();
 
-        // No set grows while surplus Pods still count against the Deployment's maximum. Their deletion causes another
-        // reconcile.
+        // No set grows while surplus Pods still count against the maximum of `replicas + maxSurge`. The deletion of
+        // these Pods causes another reconcile, which then grows the sets.
         let growth = sizes.iter().map(|(index, size)| {
             let set = &self.sets[*index];
             set.active.max(*size) - set.possible()
@@ -62,7 +63,7 @@ impl Rollout<'_> {
         let wanted = self.desired.replicas;
         let active: Vec<usize> = (0..self.sets.len()).filter(|index| self.sets[*index].replicas() > 0).collect();
         if active.len() <= 1 {
-            // A paused Deployment may have no set for its template. Then the youngest set stands in.
+            // A paused Deployment may have no set for its template. If no set is active either, scale the youngest set.
             let only = active.first().copied().or(self.new).or_else(|| self.sets.len().checked_sub(1));
             let outdated = only.filter(|index| self.sets[*index].replicas() != wanted || self.was_scaled());
             return outdated.map(|index| (index, wanted)).into_iter().collect();
@@ -72,8 +73,9 @@ impl Rollout<'_> {
             set.replicas() == wanted && set.scaled_for() == Some(wanted) && set.count("availableReplicas") == wanted
         };
         if let Some(new) = self.new_set().filter(|set| is_saturated(set)) {
-            // Release 0.4.0, whose Pods have no generation, kept the old Pods of a paused rollout. Upgrading quiltd
-            // must not delete them.
+            // The new set is complete, so the old sets are scaled to 0, with one exception. quiltd 0.4.0 kept the old
+            // Pods of a paused rollout, and upgrading quiltd must not delete them. That release's Pods are recognised
+            // by having no generation.
             let mut pods = self.view.cluster.pods_of(new.loaded.uid()).filter_map(|pod| pod.pod());
             if !self.was_scaled() && pods.any(|facts| facts.generation == 0) {
                 return Vec::new();

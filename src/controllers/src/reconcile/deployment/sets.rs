@@ -90,8 +90,8 @@ impl Set {
 }
 
 impl Rollout<'_> {
-    /// Loads the Deployment's sets. Adopting matching orphans, and releasing sets that no longer match, takes a plan of
-    /// its own.
+    /// Loads the Deployment's sets. If it has to adopt matching orphans, or to release sets that no longer match, the
+    /// plan does only that, and the rest of the reconcile is postponed.
     pub(super) fn claim_sets(&mut self, deployment: &Object, selector: &LabelSelector) -> Result<(), Stop> {
         let view = self.view;
         let owner = pods::controller_reference("apps/v1", "Deployment", &self.before);

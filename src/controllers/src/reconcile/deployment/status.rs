@@ -1,4 +1,4 @@
-//! The status of a Deployment: its counts and conditions.
+//! The status of a Deployment: its counts and conditions. A *set* is one of the Deployment's ReplicaSets.
 
 use quilt_values::timestamp::Timestamp;
 use quilt_values::{condition, field};

@@ -1,6 +1,6 @@
 //! [`Addresses`]: the Endpoints of a Service, which preceded EndpointSlices. They are one object however many Pods
-//! there are, so large Endpoints are not written for every change: a pause follows each write. Slices never wait for
-//! that pause. A *member* is a Pod that the Service selects.
+//! there are, so large Endpoints are not written for every change: a *pause* without writes follows each write. The
+//! pause does not delay the slices. A *member* is a Pod that the Service selects.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -51,7 +51,8 @@ pub(super) struct Addresses {
     paused_until_ms: u64,
 }
 
-/// The result of comparing the stored Endpoints with the addresses, since a kept address has last changed.
+/// What is known about whether the stored Endpoints list the right addresses. It is reset whenever an address changes,
+/// unless truncation leaves that address out.
 #[derive(Default)]
 enum Compared {
     #[default]
@@ -72,7 +73,7 @@ impl Addresses {
             return;
         }
 
-        // Terminating Pods are only ready where the Service publishes all addresses.
+        // A terminating Pod is listed only if it counts as ready, which it does only with `publishNotReadyAddresses`.
         if member.ready || !member.terminating {
             let address = (!member.ready, Arc::clone(member));
             self.bytes += size(&member.address());

@@ -1,4 +1,5 @@
-//! [`Members`]: the Pods that a Service selects, kept between reconciles so that one changed Pod costs one slice.
+//! [`Members`]: the Pods that a Service selects. They stay in memory between reconciles, so that the change of one Pod
+//! requires loading and writing only one EndpointSlice.
 //!
 //! A slice is *settled* if it is known to list its members correctly. Members that no settled slice lists are *loose*.
 
@@ -19,8 +20,8 @@ use crate::cache::tally::{self, Tally};
 use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, View};
 
-/// The most bytes of the different lists of ports of one Service. With named target ports each Pod can have its own
-/// list, and a Pod whose list does not fit is left out.
+/// The maximum total size of the distinct lists of ports among one Service's Pods. With named target ports each Pod can
+/// have its own list, and a Pod whose list does not fit is left out.
 const PORT_LISTS_BYTES_MAX: usize = 2 << 20;
 
 /// The data of one Pod in Endpoints and slices, which list members in the order of these fields.
@@ -35,8 +36,7 @@ pub(super) struct Member {
     /// The Pod's Node does not exist, and the Service does not publish all addresses.
     pub(super) lacks_node: bool,
     hostname: Option<Box<str>>,
-    /// The zone of the Pod's node, empty if that has none. `None` without a node, or until all replicas support zones
-    /// in slices.
+    /// The zone of the Pod's node, empty if the node has no zone. `None` if the Node does not exist.
     pub(super) zone: Option<Box<str>>,
     pub(super) ready: bool,
     serving: bool,
@@ -80,7 +80,8 @@ fn has_address(pod: &Object) -> bool {
 }
 
 impl Members {
-    /// Brings the members that were kept up to date. After any change of the Service, they are collected anew.
+    /// Updates the members that the previous reconcile has left in `kept`. After any change of the Service, they are
+    /// collected anew.
     pub(super) fn update(
         kept: Option<Box<Self>>,
         view: &View<'_>,
@@ -169,7 +170,7 @@ impl Members {
         self.loose.iter().cloned().collect()
     }
 
-    /// Brings the shares of the zones up to date, and unsettles the slices in which a hint changes.
+    /// Recomputes which zone each endpoint is to serve, and unsettles the slices in which a zone hint changes.
     pub(super) fn share_among_zones(&mut self, view: &View<'_>) {
         let Some(zones) = &mut self.zones else { return };
         for key in zones.share(view) {
@@ -217,7 +218,7 @@ impl Members {
         }
     }
 
-    /// Unsettles the first slices with these ports that have room, until that is enough for `wanted` further members.
+    /// Unsettles slices that have these ports and free room, until their room is enough for `wanted` further members.
     /// Returns whether it has unsettled any.
     pub(super) fn make_room(&mut self, ports: &str, mut wanted: usize, capacity: usize) -> bool {
         let mut found = Vec::new();

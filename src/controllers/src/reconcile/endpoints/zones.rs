@@ -1,6 +1,6 @@
-//! [`ZoneShares`]: the hints of a Service with the topology mode `Auto`. Each zone gets a share of the ready endpoints
-//! that follows its share of the nodes' CPU, if necessary from other zones. A *member* is a Pod that the Service
-//! selects.
+//! [`ZoneShares`]: the zone hints in the EndpointSlices of a Service with the topology mode `Auto`. Each zone gets a
+//! share of the ready endpoints in proportion to its nodes' CPU. If it has too few of its own, other zones *lend* it
+//! some, whose hints then name the borrowing zone. A *member* is a Pod that the Service selects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +73,7 @@ impl ZoneShares {
         }
     }
 
-    /// Shares the members anew, and returns those whose hint changes.
+    /// Distributes the members among the zones anew, and returns those whose hint changes.
     pub(super) fn share(&mut self, view: &View<'_>) -> Vec<Key> {
         let loans = sum_cpu_by_zone(view).and_then(|cpu| self.choose_loans(&cpu));
         let changed = match (&self.loans, &loans) {
@@ -94,7 +94,8 @@ impl ZoneShares {
             return Err(Obstacle::EndpointWithoutZone);
         }
 
-        // Fractions of an endpoint are counted in whole numbers: one endpoint has as many units as all zones have CPU.
+        // To avoid fractions, count in small units: one endpoint is `whole` units, the millicores of all zones
+        // together.
         let whole: u128 = cpu.values().sum();
         let endpoints = self.ready.values().map(BTreeSet::len).sum::<usize>() as u128;
         let count_least = |cpu: &u128| (cpu * endpoints * 100).div_ceil(whole * LOAD_PERCENT_MAX).max(1);

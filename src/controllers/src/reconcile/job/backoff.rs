@@ -44,7 +44,7 @@ pub(super) fn find_failure_time(view: &View<'_>, pod: &Object) -> Result<Timesta
     Ok(pod.deletion.map_or(pod.created, |end| end.minus_secs(u64::try_from(grace).unwrap_or_default())))
 }
 
-/// Remembers a failed Pod, which may be deleted before its delay is over.
+/// Remembers a failed Pod in memory, because the Pod may be deleted before the backoff after its failure is over.
 pub(super) fn note_failure(view: &View<'_>, job: &Object, pod: &Object) -> Result<(), LoadError> {
     view.cluster.failures.note_pod(&job.uid, "", &pod.uid, find_failure_time(view, pod)?);
     Ok(())

@@ -30,7 +30,7 @@ impl JobPodBuilder {
     }
 
     /// Builds a Pod with its key, for `index` if the Job has indexes. If `counts_failures`, the Pod is annotated with
-    /// the failures of its index up to the Pod that it has `replaced`.
+    /// how often its index has failed, including the failure of its predecessor `replaced`.
     pub(super) fn pod(
         &self,
         view: &View<'_>,

@@ -38,8 +38,8 @@ impl Ended {
         Self { pod: Arc::clone(pod), index, end }
     }
 
-    /// Reads how `pod` has ended, if it has. Returns `None` also if it has changed meanwhile: another reconcile
-    /// follows.
+    /// Reads how `pod` has ended, if it has. Also returns `None` if the stored Pod differs from the cached `pod`, since
+    /// that change causes another reconcile.
     pub(super) fn read(
         view: &View<'_>,
         job: typed::Job<'_>,

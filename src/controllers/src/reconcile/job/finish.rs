@@ -76,8 +76,8 @@ impl Finish {
         Self { outcome: Outcome::Complete, reason: COMPLETIONS_REACHED.to_owned(), message }
     }
 
-    /// Whether the Job finishes because of a single Pod. That Pod is not read again once the Job's status has counted
-    /// it.
+    /// Whether the Job finishes because a single Pod has matched its `podFailurePolicy`. Such a decision cannot be made
+    /// again later, because the Pod is not read again once the Job's status has counted it.
     pub(super) fn is_caused_by_pod(&self) -> bool {
         self.reason == POD_FAILURE_POLICY
     }

@@ -1,7 +1,8 @@
-//! [`Ledger`]: counts each Pod of a Job once, whichever write admission refuses.
+//! [`Ledger`]: counts each ended Pod of a Job exactly once, even if admission refuses some of the writes.
 //!
-//! A Pod enters the counters in the transaction that removes its finalizer. While it has to keep the finalizer, the status
-//! lists it in `uncountedTerminatedPods`. If the status is refused, all Pods keep their finalizers.
+//! A Pod is added to the counters in the Job's status by the transaction that removes the Pod's finalizer. While an
+//! ended Pod has to keep the finalizer, the status lists it in `uncountedTerminatedPods`. If admission refuses the
+//! write of the status, all Pods keep their finalizers.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -24,7 +25,7 @@ use crate::plan::{Plan, Write};
 use crate::typed::{self, Kind, kind};
 use crate::view::{LoadError, View};
 
-/// Most uids that the status lists.
+/// The maximum number of uids in `uncountedTerminatedPods`.
 const LISTED_MAX: usize = 500;
 /// If the removal of a finalizer has failed, it is tried again after this time at the latest.
 const RETRY_SECS: u64 = 30;
@@ -61,8 +62,8 @@ impl Ledger {
         Self { counts, succeeded, failed, counted: HashSet::new() }
     }
 
-    /// Returns how a Pod has ended, if the Job's status has recorded that. The record applies whatever the Pod reports
-    /// later.
+    /// Returns how a Pod has ended, if the Job's status has recorded that. The recorded outcome applies whatever the
+    /// Pod reports later.
     pub(super) fn find_recorded_end(&self, spec: &Spec, pod: &Object) -> Option<End> {
         if pod.is_active_pod() {
             return None;

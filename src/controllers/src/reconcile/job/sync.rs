@@ -27,7 +27,7 @@ use crate::reconcile::replicaset::note_refused_plan;
 use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View, WRITES_MAX};
 
-/// Most Pods that one plan counts, so that it has room to replace them.
+/// The maximum number of ended Pods that one plan counts. The rest of the plan is left for creating their replacements.
 const COUNTED_MAX: usize = 90;
 
 pub(super) struct JobSync<'a> {
@@ -45,7 +45,7 @@ pub(super) struct JobSync<'a> {
     reference: ObjectReference,
     /// A Pod that should be counted keeps its finalizer, so the Job cannot finish yet.
     has_uncounted: bool,
-    /// Not every ended Pod was read. New Pods are created, and the Job finishes, only once all were.
+    /// Not every ended Pod was read. Until all have been read, no Pods are created and the Job does not finish.
     is_partial: bool,
     plan: Plan,
 }
@@ -228,7 +228,8 @@ impl<'a> JobSync<'a> {
     }
 
     /// Deletes the Pods that still run. They keep their finalizers, and the next plan counts them. Returns whether the
-    /// Job may get the condition that announces its outcome: as in Kubernetes, it may not while a deletion is refused.
+    /// Job may get the condition `SuccessCriteriaMet` or `FailureTarget`, which announces its outcome. As in
+    /// Kubernetes, it may not while a deletion is refused, unless its `podFailurePolicy` has failed it.
     fn stop_pods(&mut self, finish: &Finish, now: Timestamp) -> Result<bool, LoadError> {
         let mut is_refused = false;
         for pod in std::mem::take(&mut self.active) {
@@ -417,7 +418,7 @@ impl<'a> JobSync<'a> {
         enough && !self.is_partial && self.active.len() + self.created == 0
     }
 
-    /// Sets condition Suspended. A Job that is resumed gets a new start.
+    /// Sets the condition `Suspended`. A Job that is resumed gets a new `startTime`.
     fn note_suspension(&mut self, now: Timestamp) {
         let is_suspended = condition::is_true(&self.job.value, "Suspended");
         if is_suspended == self.spec.is_suspended {

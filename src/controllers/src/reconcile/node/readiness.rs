@@ -1,8 +1,8 @@
-//! Marks the Pods on a node without heartbeats as not ready, by their condition `Ready`.
+//! Marks the Pods on a *silent* node, one without heartbeats, as not ready, by their condition `Ready`.
 //!
-//! A kubelet that returns corrects the status of its Pods. The Quilt API does not ask an agent to repeat its reports.
-//! So for the Pods of an agent, the condition gets a special `reason`, by which the controller later recognizes its own
-//! mark and removes it.
+//! A kubelet that returns corrects the status of its Pods. An agent does not, because the Quilt API does not ask it to
+//! repeat its reports. So for the Pods of an agent, the condition gets a special `reason`, by which the controller
+//! later recognizes its own *mark* and removes it.
 
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
@@ -42,7 +42,8 @@ pub(super) fn mark_pods(plan: &mut Plan, view: &View<'_>, node: &Object, now: Ti
     Ok(())
 }
 
-/// Takes back the marks on a node that is ready, unless its agent has reported on the Pod since.
+/// Makes the marked Pods of a node ready again, now that the node is ready. A Pod whose condition the agent has
+/// overwritten since is left alone.
 pub(super) fn restore_pods(plan: &mut Plan, view: &View<'_>, node: &Object, now: Timestamp) -> Result<(), LoadError> {
     if !node.labels.contains_key(AGENT) {
         return Ok(());
@@ -76,8 +77,8 @@ pub(in crate::reconcile) fn is_in_doubt(
     }
 }
 
-/// Whether the Pod was ready by the last report of a node that is not taken for lost. The node's silence may be the fault of
-/// the control plane.
+/// Whether the Pod may still be serving: it was ready by its node's last report, and the node is ready, or is silent
+/// but does not have the taint that evicts its Pods yet. Such silence may be the fault of the control plane.
 pub(in crate::reconcile) fn may_serve(view: &View<'_>, pod: &Object) -> Result<bool, LoadError> {
     let Some(facts) = pod.pod() else { return Ok(false) };
     let Some(node) = view.cluster.node(&facts.node).and_then(|node| node.node()) else { return Ok(false) };
@@ -97,8 +98,8 @@ pub(in crate::reconcile) fn may_serve(view: &View<'_>, pod: &Object) -> Result<b
     })
 }
 
-/// Whether the Pod has become ready later than its containers, as it does when the mark is taken back. Its `minReadySeconds`
-/// then count again.
+/// Whether the Pod has become ready later than its containers, as it does when `restore_pods` removes the mark. The Pod
+/// then has to wait for `minReadySeconds` again, although it may have served all the time.
 fn is_ready_again(view: &View<'_>, pod: &Object) -> Result<bool, LoadError> {
     let Some(loaded) = view.load(&pod.key)? else { return Ok(false) };
     let read_time = |kind| Timestamp::parse(condition::get(&loaded.value, kind)?["lastTransitionTime"].as_str()?);

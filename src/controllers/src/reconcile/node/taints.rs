@@ -27,7 +27,8 @@ pub(super) fn sync_taints(node: &mut Loaded<kind::Node>, ready: Ready, standing:
     let is_cordoned = node.fields().unschedulable();
     let before = node.fields().taints();
 
-    // When a node changes between unreachable and not ready, the grace period is not started again.
+    // When a node changes between unreachable and not ready, the new `NoExecute` taint inherits the old one's
+    // `timeAdded`, so that the Pods' toleration periods do not start again.
     let lost = before.iter().find(|taint| matches!(identify(taint), (TAINT_NOT_READY | TAINT_UNREACHABLE, EFFECT)));
     let lost_since = lost.and_then(|taint| Timestamp::parse(typed::Taint(taint).time_added()));
 
@@ -49,8 +50,8 @@ pub(super) fn sync_taints(node: &mut Loaded<kind::Node>, ready: Ready, standing:
     }
 }
 
-/// Sets `timeAdded` in each `NoExecute` taint that lacks it, so that the next leader continues the Pods' toleration
-/// periods.
+/// Sets `timeAdded` in each `NoExecute` taint that lacks it, so that the next Raft leader continues the Pods'
+/// toleration periods instead of starting them again.
 pub(super) fn date_taints(node: &mut Value, find_time: impl Fn(&str) -> Timestamp) {
     for taint in field::items_mut(node, &["spec", "taints"]) {
         let (key, effect) = identify(taint);

@@ -71,8 +71,8 @@ pub(super) fn count(
         }
     }
 
-    // The data is kept between reconciles only if there are enough Pods. Keeping it also saves reading the Pods that
-    // are out of the quota's scope, so those Pods count too.
+    // `keep` stores the tally for the next reconcile only if it covers at least `PODS_MIN` Pods. Count the Pods outside
+    // the quota's scope for that too, because a stored tally also saves reading them.
     let some = view.cluster.resource("", "pods", key.parts().namespace).take(PODS_MIN).count();
     let sum = tally.sum();
     let pods = tally.pods.len().max(some);
@@ -82,7 +82,8 @@ pub(super) fn count(
 
 impl PodUsage {
     fn insert(&mut self, key: Key, usage: Amounts) {
-        // The text includes the format of each quantity, which comparisons of amounts ignore.
+        // Group by the debug text instead of by the amounts, because the text includes the format of each quantity
+        // (such as `1Gi` or `1073741824`), which comparisons of amounts ignore.
         let entry = self.alike.entry(format!("{usage:?}").into());
         self.pods.insert(key.clone(), Arc::clone(entry.key()));
         entry.or_insert_with(|| (usage, BTreeSet::new())).1.insert(key);

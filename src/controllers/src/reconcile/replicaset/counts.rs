@@ -39,13 +39,13 @@ pub(super) struct Counts {
     failed: BTreeMap<Timestamp, usize>,
     /// The number of Pods to adopt or to release.
     pub(super) strays: usize,
-    /// The labels that were compared with the template last, and the result. The Pods of a set mostly share their labels,
-    /// which may be thousands.
+    /// The labels that were last compared with the template's, and whether they included all of those. This saves
+    /// repeating the comparison: the Pods of a set mostly share one map of labels, which may have thousands of entries.
     compared: Option<(Arc<Labels>, bool)>,
 }
 
 impl Counts {
-    /// Takes the counts that were kept for the set, or counts its Pods anew.
+    /// Takes the counts that the set's last reconcile has left in the cache, or counts its Pods anew.
     pub(super) fn take(
         view: &View<'_>,
         object: &Object,

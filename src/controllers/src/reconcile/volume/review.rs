@@ -1,6 +1,6 @@
-//! The review of the volumes that a restored control plane has inherited. The backup may have been taken during a
-//! deletion that was undone later. So a volume that such a deletion would remove gets the policy `Retain`, which every
-//! provisioner obeys.
+//! Reviews each PersistentVolume once after the control plane was restored from a backup. The backup may have been
+//! taken during a deletion that a user undid later, and the restored control plane would complete that deletion. So a
+//! volume that such a deletion would remove gets the policy `Retain`, which every provisioner obeys.
 
 use quilt_proto::Record;
 use quilt_values::field;
@@ -13,7 +13,8 @@ use crate::plan::{EventType, ObjectReference, Plan};
 use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, View};
 
-/// A claim with more owners than this, counting the owners of its owners, is assumed to be deleted soon.
+/// The maximum number of objects that are visited among a claim and its direct and indirect owners. If there are more,
+/// the claim is assumed to be deleted soon.
 const OWNERS_MAX: usize = 32;
 const RETAINED: &str = "The restored state of the control plane would delete this volume, but the deletion may have been \
     undone since. So the volume now has the policy Retain. To confirm the deletion, set the policy Delete again";
@@ -62,8 +63,9 @@ fn is_doomed(view: &View<'_>, volume: &Loaded<kind::PersistentVolume>) -> Result
         || is_scaled_away(view, claim)?)
 }
 
-/// Whether the claim is being deleted, or anything that owns it is being deleted or gone. A Job counts too, because it
-/// may delete itself when it ends, as the Job does that fills a volume for a restore.
+/// Whether the claim is being deleted, or one of its direct or indirect owners is being deleted or gone. An owner that
+/// is a Job always counts as being deleted, because a Job may delete itself when it ends. For example, the Job that
+/// fills a volume for a restore does that.
 fn is_going_with_owner(view: &View<'_>, claim: &Object) -> bool {
     let mut unvisited = vec![claim];
     for _ in 0..OWNERS_MAX {
