@@ -1,8 +1,8 @@
 //! `quilt-controllers`: reconcilers that run on the leader, over its own applied state.
 //!
 //! Each controller is a pure function `(view, key, context) → plan`; the runtime owns queues, back-off, leadership and
-//! writes. This crate must not depend on HTTP, the API, the scheduler or the storage: all it sees is the replica's
-//! handle and the object model.
+//! writes. This crate must not depend on HTTP, the API, the scheduler or the storage: it uses only `Replica`, the
+//! handle of this process's Raft replica, and the types and rules of objects.
 //!
 //! The folders are layers: each imports only from those that are listed before it. Read them in this order:
 //!

@@ -32,8 +32,8 @@ pub struct Cluster {
     objects: BTreeMap<Arc<Key>, Arc<Object>>,
     by_owner: HashMap<String, Keys>,
     by_node: HashMap<String, Keys>,
-    /// Pods by label. It holds clones of the `Arc`s that are the keys of `objects`, which stay the same through all
-    /// versions of a Pod.
+    /// Pods by label. This index compares keys by their address, so it holds clones of the `Arc`s that are the keys of
+    /// `objects`. Those stay the same through all versions of a Pod.
     by_label: LabelIndex,
     /// CustomResourceDefinitions by group and kind.
     by_kind: HashMap<(String, String), Keys>,
@@ -86,7 +86,8 @@ impl Cluster {
         let (handle, known) = self.objects.get_key_value(&object.key).unzip();
         let handle = Arc::clone(handle.unwrap_or(&object.handle));
 
-        // Equal labels and owners share their memory with the previous version, or else with a sibling.
+        // Save memory by sharing equal labels and owners with the previous version, or else with another object of the
+        // same owner.
         let sibling = || self.objects.get(self.by_owner.get(&object.owners.first()?.uid)?.first()?);
         if let Some(similar) = known.or_else(sibling) {
             object.share(similar);
@@ -218,7 +219,7 @@ impl Cluster {
         objects.filter_map(|object| Some((&**object, object.definition()?)))
     }
 
-    /// The definition of the objects that are stored under this group and resource.
+    /// The CustomResourceDefinition of the objects that are stored under this group and resource.
     #[must_use]
     pub fn definition(&self, group: &str, resource: &str) -> Option<&Arc<Object>> {
         self.get(&self.key(definition::GROUP, definition::RESOURCE, "", &format!("{resource}.{group}"))?)

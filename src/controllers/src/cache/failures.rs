@@ -1,5 +1,6 @@
 //! [`Failures`]: the failed Pods that controllers have seen, so that a back-off outlasts the deletion of these Pods.
 //!
+//! Failures are counted for each owner of Pods, and within an owner for each *place*, such as a node of a DaemonSet.
 //! Noting a Pod again changes nothing, so a reconcile can be repeated. A new leader begins without any noted failures,
 //! as a restarted controller manager does.
 

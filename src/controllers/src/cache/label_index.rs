@@ -1,5 +1,5 @@
-//! [`LabelIndex`]: finds the Pods of a namespace that have a label. Every replica updates it once for each label of each
-//! Pod, so an update neither copies nor compares text.
+//! [`LabelIndex`]: finds the Pods of a namespace that have a label. Every replica updates it once for each label of
+//! each Pod, so updates have to be cheap: they use hashes and addresses, and neither copy nor compare text.
 
 use std::cmp::Ordering;
 use std::collections::hash_map::Entry;
@@ -93,7 +93,8 @@ mod tests {
     use crate::cache::Cluster;
     use crate::cache::object::Object;
 
-    /// After any history, a selector finds what a scan finds, in the same order. Deleted Pods leave nothing in the index.
+    /// After any sequence of changes, a selector finds the same Pods through the index as by a scan, in the same order.
+    /// Deleted Pods leave nothing in the index.
     #[test]
     fn the_index_finds_what_a_scan_finds() {
         for seed in 0..10 {
@@ -109,7 +110,8 @@ mod tests {
                 if rng.percent(20) {
                     cluster.remove(&key);
                 } else {
-                    // Versions that are read out of order may have their keys at different addresses.
+                    // Use a random revision, so that two versions of a Pod may have their keys at different addresses,
+                    // as happens when versions are read out of order.
                     cluster.put(Object::read(&key, Revision::new(rng.draw() % 100), pod.as_bytes()).expect("a Pod"));
                 }
 

@@ -19,7 +19,7 @@ use crate::cache::definition::Definition;
 
 #[derive(Clone, Debug)]
 pub struct Object {
-    /// The metadata. A Pod or a Node shares this summary with `facts`.
+    /// The metadata. For a Pod or a Node, this is the same allocation as the `Summary` in `facts`.
     summary: Arc<Summary<dyn Debug + Send + Sync>>,
     pub facts: Facts,
     /// The size of the whole object.
@@ -85,7 +85,7 @@ pub struct ServiceFacts {
     pub selector: Option<LabelSelector>,
     /// The facts of a Service with the type `LoadBalancer` and no `loadBalancerClass`.
     pub balancer: Option<Balancer>,
-    /// The Service has the topology mode `Auto`, so its hints depend on all nodes.
+    /// The Service has the topology mode `Auto`, so the zone hints of its endpoints depend on all nodes.
     pub has_zone_shares: bool,
 }
 
@@ -93,7 +93,8 @@ pub struct ServiceFacts {
 pub struct Balancer {
     /// `externalTrafficPolicy` is `Local`.
     pub is_local: bool,
-    /// The Service has the condition of the controller of load balancers.
+    /// The Service's status has the condition in which the controller of load balancers reports the Service's
+    /// addresses.
     pub is_managed: bool,
 }
 
@@ -159,8 +160,8 @@ impl Object {
         self.pod().is_some_and(|pod| pod.claims.iter().any(|claim| **claim == *name))
     }
 
-    /// Shares the memory of metadata that is equal in another object. The summaries of Pods and Nodes are shared
-    /// already.
+    /// Saves memory by sharing the parts of the metadata that are equal in `other`. Does nothing for Pods and Nodes,
+    /// whose `Summary` is shared already.
     pub(crate) fn share(&mut self, other: &Self) {
         if let Some(summary) = Arc::get_mut(&mut self.summary) {
             summary.meta.share(other);

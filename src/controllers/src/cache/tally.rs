@@ -23,13 +23,13 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 /// A tally of fewer Pods is not kept, but counted anew each time. The limit is lower in tests, which have few Pods and
 /// should still exercise tallies.
 pub(crate) const PODS_MIN: usize = if cfg!(test) { 2 } else { 32 };
-/// A Pod is in this many tallies at most, on average over the cached objects. That bounds their memory.
+/// All tallies together count at most this many Pods for each cached object. That bounds their memory.
 const TALLIES_PER_OBJECT: usize = 8;
 
 /// A result that is derived from the Pods of one namespace, and updated for each changed Pod.
 pub(crate) trait Tally: Any + Send {
-    /// Notes that a version of a Pod has come (`by` is 1) or gone (-1). It may be any Pod of the namespace. `is_ready`
-    /// is the result of `View::is_ready` for that version.
+    /// Notes that a version of a Pod was added to the cache (`by` is 1) or removed from it (-1). It may be any Pod of
+    /// the namespace. `is_ready` says whether that version is ready, on a node for which `is_available` holds.
     fn note(&mut self, pod: &Object, is_ready: bool, by: isize);
 }
 
@@ -187,8 +187,9 @@ impl Kept {
     }
 }
 
-/// Whether the readiness that the Pods of a node report can be trusted. It is also trusted while the Node object is
-/// missing, and for a kubelet that is not ready, because such a kubelet still reports on each Pod.
+/// Whether the condition Ready of the Pods on a node can be trusted. It cannot if the node's own condition Ready is
+/// Unknown, or if the node is a Quilt agent that is not ready. It is trusted while the Node object is missing. It is
+/// also trusted for a kubelet that is not ready, because such a kubelet still reports on each Pod.
 pub(crate) fn is_available(node: Option<&Object>) -> bool {
     let Some(node) = node else { return true };
     match node.node().map(|facts| facts.ready) {

@@ -1,6 +1,7 @@
 //! [`Adapters`]: the requests of one cluster's autoscalers to metrics adapters, which are the servers of custom and
-//! external metrics, and their answers. A reconcile never waits for an adapter: it asks, and looks again a moment
-//! later.
+//! external metrics, and their answers. A reconcile never blocks on an adapter: it starts a request, and runs again a
+//! moment later to look for the answer. An *evaluation* is one attempt of an autoscaler to read all its metrics, and
+//! may span several reconciles.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -15,20 +16,20 @@ use serde_json::Value;
 /// How long an answer can be used after its request, and how long a request stays queued after an autoscaler has last asked
 /// for it. That is long enough for an autoscaler that has given up waiting to begin its next evaluation.
 const KEPT_MS: u64 = 30_000;
-/// Most requests of one cluster to one API at a time.
+/// Most requests of one cluster in flight to one of the two APIs, those of custom and of external metrics.
 const ASKED_MAX: usize = 32;
 /// No further request joins the queue of an API once its paths are this long together. That is about 3,000 requests.
 const QUEUED_BYTES_MAX: usize = 256 << 10;
-/// The memory for the answers of one API to one cluster. Metrics fail while it is used up.
+/// The memory for the answers of one API to one cluster. Reading further metrics fails while it is used up.
 const KEPT_BYTES_MAX: usize = 24 << 20;
 /// The part of that memory that only small answers get, so that one autoscaler with large answers does not stop the others.
 const RESERVED_BYTES: usize = 8 << 20;
 /// A small answer has the values of about 200 Pods at most.
 const SMALL_BYTES_MAX: usize = 16 << 10;
-/// How often expired requests and answers are removed at most.
+/// The least time between two removals of expired requests and answers.
 const SWEEP_MS: u64 = 1_000;
 
-/// A list of values, or a text for the user.
+/// An adapter's list of metric values, or an error message for the user.
 pub type Answer = Result<Value, String>;
 /// The part of an answer that is kept: the name of each described object, with its value in thousandths.
 type Values = Result<Vec<(String, i128)>, String>;
@@ -74,11 +75,11 @@ pub(crate) struct Times {
     pub(crate) now_ms: u64,
     /// When the evaluation has begun.
     pub(crate) begun_ms: u64,
-    /// When the previous evaluation has stopped waiting, if it did. The answers that came too late for it count too, or
-    /// else an autoscaler at the end of a long queue would never get one.
+    /// When the previous evaluation gave up waiting for answers, if it did. This evaluation may use the answers that
+    /// have arrived since. Otherwise an autoscaler at the end of a long queue would never get an answer in time.
     pub(crate) timed_out_ms: Option<u64>,
-    /// Since when the target is known to have its present number of replicas. A request that was sent earlier has
-    /// measured another number of replicas.
+    /// Since when the autoscaler's target is known to have its present number of replicas. The answer to an earlier
+    /// request is not used, because it has measured another number of replicas.
     pub(crate) scaled_ms: u64,
 }
 
@@ -124,7 +125,7 @@ impl Adapters {
         values
     }
 
-    /// Whether this evaluation has sent the request, and the replicas of its target have changed afterwards.
+    /// Whether this evaluation has sent the request for `path` before the target's number of replicas last changed.
     pub(crate) fn is_outdated(&self, group: &str, path: &str, times: Times) -> bool {
         let groups = self.groups.lock();
         let Some(requests) = groups.get(group) else { return false };
@@ -240,7 +241,8 @@ fn describe_memory_limit() -> String {
     format!("its answers of the last {secs} s take more than {mib} MiB; select fewer values, or use fewer metrics")
 }
 
-/// Fails if any value is unreadable, because the sum of the others would remove replicas that are needed.
+/// Reads the values of an answer. Fails if any value is unreadable, because the sum of the others would be too low, and
+/// the autoscaler would remove replicas that are needed.
 fn parse_values(list: &Value) -> Values {
     let items = field::items(list, &["items"]);
     let mut values = Vec::with_capacity(items.len());

@@ -1,9 +1,9 @@
 //! [`Heartbeats`]: the last heartbeats of nodes, in the leader's memory, so that a heartbeat is not a write.
 //!
 //! Followers keep a copy of the table, and a new leader continues with its copy, so that an election does not restart
-//! the timeouts of nodes. Only time in which a leader ran and had a majority counts towards a node's timeout. A Node
-//! object that is new, or whose condition Ready has changed, counts as a heartbeat too: the first report of a node is
-//! in its object before it is in the table.
+//! the timeouts of nodes. Only the time in which a leader has *served*, that is, ran and had a majority, counts towards
+//! a node's timeout. A Node object that is new, or in which the node has updated its condition Ready, counts as a
+//! heartbeat too. Such a *report* is stored before the node's first heartbeat reaches the table.
 //!
 //! *Cluster time* is the clock that leaders stamp on log entries. The *eviction brake* stops the eviction of Pods in a
 //! zone in which too many nodes are unhealthy.
@@ -34,7 +34,7 @@ pub struct Heartbeats {
 struct Table {
     /// When this replica became leader; `None` while it does not lead.
     leads_since_ms: Option<u64>,
-    /// The times in which a leader has served; `None` until this replica has led or has got a copy.
+    /// The times in which a leader has served; `None` until this replica has led or has got a copy of the table.
     uptime: Option<Uptime>,
     clusters: HashMap<String, ClusterRecord>,
     /// The nodes, by cluster and name.
@@ -57,7 +57,7 @@ struct ClusterRecord {
 struct NodeRecord {
     /// The last heartbeat or report.
     alive_ms: u64,
-    /// The last revision of the Node object or its Lease that was looked at for a report.
+    /// The last revision of the Node object or its Lease that was seen. Only a newer one can count as a heartbeat.
     revision: u64,
     /// Wall time of the last heartbeat in this leadership.
     beat_wall_ms: Option<u64>,
@@ -118,7 +118,7 @@ impl Heartbeats {
         table.uptime.get_or_insert_with(|| Uptime::new(cluster_ms)).end();
     }
 
-    /// Notes that a majority has confirmed this leader. The next `valid_ms` count against silent nodes.
+    /// Notes that a majority has confirmed this leader. The next `valid_ms` count towards the timeouts of nodes.
     pub fn confirm(&self, cluster_ms: u64, valid_ms: u64) {
         if let Ok(mut table) = self.lock_as_leader()
             && let Some(uptime) = &mut table.uptime
@@ -152,8 +152,9 @@ impl Heartbeats {
         Ok(())
     }
 
-    /// Takes a Node object as a heartbeat if it is new, or if its node has reported since. Other changes say nothing
-    /// about the node, nor does condition Ready when it is Unknown, which only controllers set.
+    /// Takes a changed Node object as a heartbeat if it is new, or if the node has updated its condition Ready. Other
+    /// changes do not show that the node is alive. Nor does the status Unknown of that condition, which only
+    /// controllers set.
     pub fn observe(&self, cluster: &str, change: &Change, cluster_ms: impl FnOnce() -> u64) {
         let Some((after, facts)) = change.after.as_ref().and_then(|after| Some((after, after.node()?))) else { return };
         let before = change.before.as_ref().filter(|before| before.uid == after.uid).and_then(|before| before.node());
@@ -208,8 +209,8 @@ impl Heartbeats {
         self.lock_as_leader().map_or(0, |table| table.served_ms(from_ms, to_ms))
     }
 
-    /// Returns until when the eviction brake of this or an earlier leader has stopped the evictions in a zone, or 0 if
-    /// none has.
+    /// Returns until when the eviction brake has stopped the evictions in a zone, under this leader or an earlier one.
+    /// Returns 0 if it never has.
     pub(crate) fn stopped_until_ms(&self, cluster: &str, zone: &str) -> u64 {
         self.table
             .lock()
@@ -269,7 +270,7 @@ impl Heartbeats {
 
         if let Ok(mut table) = self.lock_as_leader() {
             for report in &request.usage {
-                // A node that was removed meanwhile, or has no room in the table, has no usage either.
+                // Skip the usage of a node without a record: it was removed meanwhile, or the table is full.
                 if table.nodes.contains_key(&(report.cluster.clone(), report.node.clone())) {
                     table.usage.record(report, cluster_ms, wall_ms);
                 }
@@ -299,7 +300,8 @@ impl Heartbeats {
 mod tests {
     use super::*;
 
-    /// The table answers only while this replica leads, and the time between two leaderships does not count.
+    /// The table answers only while this replica leads, and the time between two leaderships does not count towards a
+    /// node's timeout.
     #[test]
     fn silence_adds_up_over_leaderships() {
         let table = Heartbeats::default();

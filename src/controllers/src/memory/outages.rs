@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-/// Most periods that either type remembers.
+/// Most periods that an `Uptime` or a `Silences` remembers.
 const PERIODS_MAX: usize = 64;
 
 /// The times in which a leader could have received heartbeats. That is only while it runs and a majority confirms it.
@@ -37,8 +37,8 @@ impl Uptime {
             && let Some(oldest) = self.gaps.pop_front()
             && let Some(next) = self.gaps.front_mut()
         {
-            // There are too many gaps, so the oldest is merged into the next, which begins earlier by that length. That
-            // keeps the sum of the gaps, and no period that ends now gains uptime by it.
+            // There are too many gaps, so drop the oldest, and move the start of the next one back by its length. The
+            // sum of the gaps stays the same, and the uptime between any earlier time and now does not grow.
             next.start -= oldest.end - oldest.start;
         }
 
@@ -60,11 +60,12 @@ impl Uptime {
     }
 }
 
-/// The periods between two heartbeats of any nodes of one cluster.
+/// The *silences* of one cluster: the periods between two consecutive heartbeats, whichever nodes have sent them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Silences {
     heard_ms: u64,
-    /// A monotonic queue: each period is longer than all later ones, so it has the last silence of any minimum length.
+    /// A monotonic queue: each period is longer than all later ones. That is enough to find, for any length, the latest
+    /// silence that has lasted at least so long.
     periods: VecDeque<Range<u64>>,
 }
 
@@ -86,19 +87,20 @@ impl Silences {
         self.heard_ms = now_ms;
     }
 
-    /// Returns the time from which a node is to blame for its silence: its last heartbeat, or the end of a later
-    /// silence of all nodes.
+    /// Returns the time from which a node's silence counts as its own fault. That is its last heartbeat, `alive_ms`, or
+    /// the end of a later silence of all nodes.
     ///
-    /// A silence of all nodes counts even if it is shorter than the timeout, if it began together with the node's
-    /// silence. Otherwise it does not: it could be the usual time between the heartbeats of the only other node.
+    /// A silence of all nodes counts if it has lasted for the timeout. Half of the timeout is enough if it began at
+    /// about the same time as the node's own silence. Other short silences do not count, because in a cluster of two
+    /// nodes they could be the usual time between the heartbeats of the other node.
     pub(crate) fn own_since_ms(&self, alive_ms: u64, timeout_ms: u64, now_ms: u64) -> u64 {
         let counts = |period: &&Range<u64>| {
             let began_together = period.start <= alive_ms + timeout_ms / 2;
             period.end - period.start >= if began_together { timeout_ms / 2 } else { timeout_ms }
         };
 
-        // No node has been heard for a whole timeout, so none is to blame yet. After an outage of the control plane,
-        // the first heartbeat may still be to come.
+        // No node has been heard for a whole timeout, so a silence of all nodes is still going on, and none of it is
+        // this node's fault. After an outage of the control plane, the first heartbeat may still be to come.
         if now_ms >= self.heard_ms + timeout_ms {
             return now_ms;
         }

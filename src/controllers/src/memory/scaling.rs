@@ -1,5 +1,5 @@
-//! [`ScalingHistory`]: the recent recommendations and changes of autoscalers, in the leader's memory. As in Kubernetes,
-//! a new leader starts with the present number of replicas.
+//! [`ScalingHistory`]: the recent recommendations and changes of HorizontalPodAutoscalers, in the leader's memory. As
+//! in Kubernetes, a new leader has no history, and takes the present number of replicas as the first recommendation.
 //!
 //! A reconcile may be repeated or rejected, so it changes only a copy of its autoscaler's history. Its *plan* (the
 //! transaction that it returns) carries that copy as a [`HistoryChange`], which replaces the history once the plan has
@@ -30,17 +30,18 @@ pub(crate) struct History {
     recommended: BTreeMap<i64, u64>,
     /// How many replicas were added at what time, negative if they were removed.
     changes: Vec<(u64, i64)>,
-    /// When the metrics were last looked at, and for which spec.
+    /// When the last *evaluation* of the metrics has ended, and the autoscaler's spec at that time, as text.
     pub(crate) evaluated: Option<(u64, String)>,
-    /// Since when an evaluation has been waiting for a metrics adapter, and for which spec.
+    /// Since when an evaluation has been waiting for an *adapter* (a server of custom or external metrics), and for
+    /// which spec.
     pub(crate) waiting: Option<(u64, String)>,
-    /// When the last evaluation has stopped waiting for an adapter, if it did.
+    /// When the last evaluation gave up waiting for an adapter, if it did.
     pub(crate) timed_out_ms: Option<u64>,
     /// The replicas of the target at the last evaluation, unless the autoscaler has changed them since.
     pub(crate) replicas: Option<i64>,
     /// When that number of replicas was first seen.
     pub(crate) scaled_ms: u64,
-    /// The selector of its target's Pods.
+    /// The selector of the target's Pods.
     pub(crate) selector: Option<LabelSelector>,
 }
 

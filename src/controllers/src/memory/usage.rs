@@ -7,7 +7,7 @@ use quilt_proto::usage::{Measured, NodeUsage, PodUsage, ReportedUsage, UsageRepl
 
 /// A report is used for this long. Agents report every half minute, and older values say nothing about the present.
 const KEPT_MS: u64 = 90_000;
-/// Most containers in the table. The Pods of further nodes are left out.
+/// Most containers in the table. A report that would exceed this number is kept without its Pods.
 const CONTAINERS_MAX: usize = 1_000_000;
 /// Most containers in one reply, which has to fit into a message between replicas.
 const REPLY_CONTAINERS_MAX: usize = 20_000;
@@ -122,7 +122,8 @@ mod tests {
         UsageRequest { cluster: "c".into(), nodes, pods: pods.iter().map(pod).collect() }
     }
 
-    /// A node has values until they are old or it is removed, and it can say nothing about the Pods of other nodes.
+    /// A node's usage is returned until it expires or the node is removed. A Pod is looked up only in the report of the
+    /// node that the request names for it.
     #[test]
     fn values_end_with_their_time_and_node() {
         let mut table = UsageTable::default();
@@ -153,7 +154,7 @@ mod tests {
         assert_eq!(table.containers, 0);
     }
 
-    /// A long list comes in parts, each with at least one Pod.
+    /// A reply ends early when it has too many containers, but it always has at least one Pod.
     #[test]
     fn replies_are_limited() {
         let mut table = UsageTable::default();

@@ -39,7 +39,7 @@ pub fn delete_pod(
     plan.admit_group(group, view, now)
 }
 
-/// Deletes a Pod like [`delete_pod`]. While it still exists, its status says why.
+/// Deletes a Pod like [`delete_pod`]. If the Pod is not removed at once, `disruption` is recorded in its status.
 ///
 /// # Errors
 /// The Pod cannot be loaded.
@@ -93,8 +93,8 @@ fn delete_loaded_pod(plan: &mut Plan, pod: &Object, mut loaded: Loaded<kind::Pod
     }
 }
 
-/// Deletes any loaded object: at once, together with the addresses it holds, or when its last finalizer is removed. A
-/// Pod gets its grace period in any case.
+/// Deletes any loaded object. Without finalizers it is removed at once, and a Service's addresses are released with it.
+/// Otherwise it is removed after its last finalizer. A Pod gets its grace period in either case.
 ///
 /// # Errors
 /// State could not be read.
@@ -133,7 +133,7 @@ pub(crate) fn rely_on_absent_node(plan: &mut Plan, cluster: &Cluster, node: &str
     }
 }
 
-/// Begins the deletion of a Namespace. It is removed once it is empty, and never if the control plane needs it.
+/// Begins the deletion of a Namespace, which is removed once it is empty. Does nothing for a system namespace.
 fn delete_namespace(plan: &mut Plan, view: &View<'_>, mut loaded: Loaded<kind::Namespace>, now: Timestamp) {
     let terminating = typed::Metadata(&loaded.value).deletion_timestamp().is_some();
     if terminating || SYSTEM_NAMESPACES.contains(&loaded.key.parts().name) {
@@ -180,7 +180,7 @@ pub fn remove_finalizer(plan: &mut Plan, cluster: &Cluster, loaded: impl Into<St
     }
 }
 
-/// Returns the keys of the records by which a Service holds its addresses and ports.
+/// Returns the keys of the records that reserve a Service's addresses and node ports for it.
 fn list_held_records(cluster: &Cluster, service: typed::Service<'_>) -> Vec<Key> {
     let mut held: Vec<(&str, String)> = Vec::new();
     let is_address = |ip: &&str| !ip.is_empty() && *ip != "None";

@@ -40,16 +40,17 @@ const BYTES_MAX: usize = 1 << 20;
 /// A plan is also full once the objects that it removes reach this size, because a watch loads all deleted objects of a
 /// transaction at once.
 const DELETED_BYTES_MAX: usize = 2 << 20;
-/// Beyond this size, no further new object is passed through admission and added to a plan. Plans that create many
-/// objects come in long series, and other tenants wait for each plan.
+/// Once a plan's objects reach this size, [`Plan::admit`] adds no further new object. The limit is low because a
+/// controller that creates many objects writes a long series of plans, and each of them delays the writes of other
+/// tenants.
 const ADMITTED_BYTES_MAX: usize = 256 << 10;
-/// No further new object is added either once the plan's large objects have caused this much [`Size::pause`].
+/// No further new object is added either once the plan's [`Size::pause`] reaches this time.
 const PAUSE_MAX: Duration = Duration::from_millis(125);
 
 /// The writes and Events that one reconcile has decided on.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// Admission knows writes by their position, so only [`Plan::withdraw_writes`] may remove any.
+    /// The writes. Only [`Plan::withdraw_writes`] may remove any, because admission tracks them by their position.
     pub writes: Vec<Write>,
     /// Versions that the plan relies on without changing them.
     pub relies_on: Vec<(Key, Revision)>,
@@ -57,9 +58,9 @@ pub struct Plan {
     pub events: Vec<PendingEvent>,
     /// When to reconcile this key again even if nothing changes.
     pub requeue_at: Option<Timestamp>,
-    /// What an autoscaler remembers once the writes are applied.
+    /// The change of an autoscaler's in-memory history, which takes effect once the writes are applied.
     pub(crate) scaling: Option<HistoryChange>,
-    /// More is left to do than fits into one plan: reconcile again as soon as the view shows the writes.
+    /// More is left to do than fits into one plan: reconcile again as soon as the cache shows the writes.
     pub more: bool,
     /// The writes only update counts in a status. The runtime may merge several such plans for one key into one.
     pub can_wait: bool,
@@ -67,7 +68,8 @@ pub struct Plan {
     pub refusal: Option<String>,
     pub(crate) size: Size,
     pub(crate) decisions: Decisions,
-    /// The version of the owner's spec that the plan was made for, if [`runaway`] has to follow the plan's outcome.
+    /// The version of the owner's spec that the plan was made for. It is set only if [`runaway`] has to track whether
+    /// the plan's work is repeated.
     pub(crate) owner_spec: Option<SpecVersion>,
     /// Whether the plan counts as full, whatever its size.
     is_closed: bool,
@@ -114,7 +116,7 @@ impl Plan {
         Self::default()
     }
 
-    /// Creates `value`, whose name and namespace are those of `key`, if it is admitted after the reconcile.
+    /// Creates `value`, whose name and namespace are those of `key`. Admission checks it later, and may refuse it.
     pub fn create(&mut self, key: Key, value: Value) {
         self.size.bytes += size(&value);
         self.writes.push(Write::Create { key, value });
@@ -162,9 +164,9 @@ impl Plan {
         self.requeue_at = Some(self.requeue_at.map_or(at, |known| known.min(at)));
     }
 
-    /// Whether the plan creates objects. If their names are generated, the plan must also write their owner. It can
-    /// stay unknown whether a plan was applied. If it was, the owner has a new version, so a second plan that would
-    /// create the objects again fails its precondition.
+    /// Whether the plan creates objects. If their names are generated, the plan must also write their owner, as a guard
+    /// against duplicates. The leader may never learn whether a plan was applied, and then makes a second plan with
+    /// other names. If the first was applied, the owner has a new version, so the second fails its precondition.
     #[must_use]
     pub fn creates_objects(&self) -> bool {
         self.writes.iter().any(|write| matches!(write, Write::Create { .. }))

@@ -2,6 +2,8 @@
 //!
 //! Each tenant has a token bucket, which is stored as the time at which its writes so far would be done at the
 //! permitted rate. A *plan* is the transaction that one reconcile has decided on.
+//!
+//! The creation of a *large* object also causes a *pause*, in which the tenant may create no further large objects.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -20,7 +22,8 @@ const BURST: Duration = Duration::from_secs(2);
 /// The bytes of an object beyond this size are written at the lower rate [`LARGE_BYTES_PER_SECOND`].
 const ORDINARY_OBJECT_BYTES: usize = 8 << 10;
 const LARGE_BYTES_PER_SECOND: u64 = 3 << 19;
-/// Every replica parses and indexes each field of a new Pod, which costs more CPU time than its bytes suggest.
+/// For a pause, each field of an object counts as this many further bytes. Every replica parses and indexes each field
+/// of a new Pod, which costs more CPU time than the field's bytes suggest.
 const BYTES_PER_FIELD: usize = 16;
 
 /// The time that each tenant has used up with its writes.
@@ -42,8 +45,8 @@ pub(crate) struct Resumption {
 }
 
 impl WritePaces {
-    /// Counts a plan that is written `now`, and returns when its cluster may go on. Later plans of other clusters do not
-    /// move that time, so the clusters of a tenant take turns.
+    /// Counts a plan that is written `now`, and returns when its cluster may write again. Later plans of the tenant's
+    /// other clusters do not move that time, so the clusters of a tenant take turns.
     pub(crate) fn count_plan(&self, tenant: &Holder, plan: &Plan, now: Instant) -> Resumption {
         let mut tenants = self.0.lock();
         if !tenants.contains_key(tenant) {
@@ -72,8 +75,9 @@ fn estimate_write_time(objects: usize, bytes: usize) -> Duration {
     time_to_write(ordinary, BYTES_PER_SECOND) + time_to_write(bytes - ordinary, LARGE_BYTES_PER_SECOND)
 }
 
-/// Returns how long further large objects wait after the creation of this object. An ordinary object causes no
-/// pause. Unlike the time for writes, a pause cannot be saved up, so a long series of large objects begins without a burst.
+/// Returns how long further large objects wait after the creation of this object. An ordinary object causes no pause.
+/// Pauses are not part of the token bucket, so idle time does not shorten them, and a long series of large objects
+/// begins without a burst.
 pub(crate) fn choose_pause(object: &Value) -> Duration {
     let weight = size(object) + count_fields(object) * BYTES_PER_FIELD;
     time_to_write(weight.saturating_sub(ORDINARY_OBJECT_BYTES), LARGE_BYTES_PER_SECOND)

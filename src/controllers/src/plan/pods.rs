@@ -76,7 +76,8 @@ pub(crate) fn delete_owned_pod(
     let writes_before = plan.writes.len();
     let refusal = delete_pod(plan, view, pod, now)?;
 
-    // A Pod that has changed since it was cached is not deleted. Its change causes another reconcile.
+    // Check whether a write was added, because `delete_pod` skips a Pod that has changed since it was cached. That
+    // change causes another reconcile.
     let is_deleted = plan.writes.len() > writes_before;
     if is_deleted || refusal.is_some() {
         report_deletion(plan, owner, pod, refusal.as_ref());

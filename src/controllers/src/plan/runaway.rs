@@ -4,12 +4,14 @@
 //!
 //! - A new Pod is deleted, or leaves its owner, before it has run.
 //! - The owner creates another ReplicaSet or ControllerRevision.
-//! - A StatefulSet creates a claim with owners, but no Pod. The claim is garbage at once if those owners do not exist.
+//! - A StatefulSet creates a claim with owner references, but no Pod. If those owners do not exist, garbage collection
+//!   deletes the claim at once, and the StatefulSet creates it again.
 //! - An admission webhook or policy undoes an update, and changes something else, so that the controller is woken
 //!   again.
 //!
-//! After a few setbacks, each one begins a [`Pause`], in which such writes are refused with the cause. The owner still deletes
-//! Pods and writes its status. The counts are in the leader's memory, so a new leader begins again.
+//! After a few setbacks, each further one begins a [`Pause`], in which the writes that could repeat the work are
+//! refused, with a message that names the cause. The owner still deletes Pods and writes its status. The counts are in
+//! the leader's memory, so a new leader begins at zero.
 //!
 //! A *plan* is the transaction that one reconcile returns, and *work* is a controller with the key of an owner.
 
@@ -26,11 +28,11 @@ use crate::view::pause::SpecVersion;
 use crate::view::work::{Controller, Work};
 use crate::view::{LoadError, View};
 
-/// This many setbacks cause no pause. The pause then doubles with each.
+/// This many setbacks cause no pause. After them, the pause doubles with each setback.
 const FREE_SETBACKS: u32 = 4;
 const PAUSE_MIN_MS: u64 = 1_000;
 const PAUSE_MAX_MS: u64 = 60_000;
-/// One setback is forgiven for each such time between the owner's last write and its next setback.
+/// Each full period of this length between the owner's last write and its next setback lowers its count by one.
 const FORGIVEN_MS: u64 = 70_000;
 /// An owner is forgotten after this time without a setback or a new Pod.
 const KEPT_MS: u64 = 180_000;
@@ -40,7 +42,7 @@ const KEPT_MS: u64 = 180_000;
 #[derive(Debug, Default)]
 pub(crate) struct Runaways {
     owners: HashMap<Work, OwnerHistory>,
-    /// The owner of each Pod that is watched.
+    /// The owner of each *watched* Pod, which is a Pod in an `OwnerHistory::pods`.
     watched: HashMap<Key, Work>,
     swept_ms: u64,
 }
@@ -50,8 +52,8 @@ struct OwnerHistory {
     spec: SpecVersion,
     setbacks: u32,
     pause: Option<Pause>,
-    /// The oldest and the newest Pod that have not run yet. They stand for all Pods since the last setback, so a
-    /// thousand Pods that are lost together are one setback.
+    /// The oldest and the newest of the owner's Pods that have not run yet. Only these two are watched, as samples of
+    /// all Pods since the last setback, so a thousand Pods that are lost together count as one setback.
     pods: Vec<Key>,
     /// The webhooks and policies that have changed objects of the last plan.
     mutators: String,
@@ -83,7 +85,7 @@ enum Cause {
 }
 
 impl SpecVersion {
-    /// Returns the version of the plan's owner, if the plan can lead to a setback.
+    /// Returns the version of the spec of the owner at `key`, if the plan can lead to a setback.
     pub(crate) fn find_in_plan(plan: &Plan, view: &View<'_>, key: &Key) -> Result<Option<Self>, LoadError> {
         let may_repeat = plan.decisions.overridden.is_some()
             || list_created(plan).any(|new| is_pod(new) || is_revision(new))
@@ -146,7 +148,8 @@ impl Runaways {
         }
     }
 
-    /// Notes the change of a watched Pod: its loss is a setback, and its start forgives one.
+    /// Notes the change of a watched Pod. Losing the Pod is a setback, and its start lowers the count of setbacks by
+    /// one.
     pub(crate) fn note_change(&mut self, cluster: &Cluster, change: &Change, now_ms: impl FnOnce() -> u64) {
         let Some(work) = self.watched.get(&change.key).cloned() else { return };
         let Some(pod) = change.versions().last() else { return };
@@ -236,7 +239,8 @@ fn restores_owned_claim(plan: &Plan) -> bool {
     !list_created(plan).any(is_pod) && plan.writes.iter().any(creates_owned_claim)
 }
 
-/// Finds a write of the plan that an unchanged spec needs only once, if at all.
+/// Returns the setback that the plan itself counts as. That is a write which an owner with an unchanged spec should
+/// need at most once: an update that admission undoes, a claim without a Pod, or a new revision.
 fn find_repetition(plan: &Plan) -> Option<Cause> {
     if let Some(key) = &plan.decisions.overridden {
         let parts = key.parts();
@@ -255,9 +259,9 @@ fn find_repetition(plan: &Plan) -> Option<Cause> {
 fn has_run(controller: Controller, pod: &Object) -> bool {
     match pod.pod().map(|facts| facts.phase) {
         Some(Phase::Running) => true,
-        // A StatefulSet replaces such a Pod at once.
+        // A StatefulSet replaces a succeeded Pod at once, so it needs the back-off of this file.
         Some(Phase::Succeeded) => controller != Controller::StatefulSet,
-        // These controllers delay the successor of a failed Pod themselves.
+        // These controllers have their own back-off for failed Pods, so they need no second one.
         Some(Phase::Failed) => matches!(controller, Controller::Job | Controller::DaemonSet | Controller::ReplicaSet),
         _ => false,
     }

@@ -65,8 +65,8 @@ fn is_api_service(key: &Key) -> bool {
     (parts.group, parts.resource) == API_SERVICES
 }
 
-/// Whether an object is cached: kinds that controllers act on, the APIServices of definitions, and any object that has
-/// owners or finalizers or is being deleted.
+/// Whether an object is cached. That holds for the kinds that controllers act on, the APIServices that the control
+/// plane maintains for definitions, and any object that has owners or finalizers or is being deleted.
 #[must_use]
 pub fn is_cached(object: &Object) -> bool {
     let is_gathered = is_followed(&object.key) && aggregation::is_cached(&object.labels, &object.facts);
@@ -79,8 +79,8 @@ pub fn is_cached(object: &Object) -> bool {
         || object.deletion.is_some()
 }
 
-/// Whether the stored bytes show that an object is neither cached nor followed. Most objects are like that, and parsing
-/// them takes much longer.
+/// Whether a text search of the stored bytes shows that an object is plain. Most objects are plain, and the search is
+/// much faster than parsing them.
 #[must_use]
 pub fn is_plain(key: &Key, stored: &[u8]) -> bool {
     const REASONS: [&str; 3] = ["\"ownerReferences\"", "\"finalizers\"", "\"deletionTimestamp\""];
@@ -121,7 +121,8 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
     work_without_pods_of_node(cluster, change, deleted_uid, into);
 }
 
-/// Adds the work that an object causes by its existence, for a caller that passes all objects.
+/// Adds the work for an object as if it had just been created. The caller must do so for all cached objects, because
+/// for a Node this leaves out the work of its Pods.
 pub fn work_of_cached(cluster: &Cluster, object: &Arc<Object>, into: &mut BTreeSet<Work>) {
     let change = Change { key: object.key.clone(), before: None, after: Some(Arc::clone(object)) };
     work_without_pods_of_node(cluster, &change, None, into);
@@ -153,8 +154,8 @@ fn work_without_pods_of_node(cluster: &Cluster, change: &Change, deleted_uid: Op
     if let Some(uid) = deleted_uid {
         for dependent in cluster.owned_by(uid) {
             into.insert((Controller::Garbage, dependent.key.clone()));
-            // Garbage collection does not change a Pod that is being deleted, so nothing else would remove the
-            // finalizer of its Job.
+            // Queue the Pod for the controller that removes its Job's finalizer. Nothing else would remove it: the Job
+            // is gone, and garbage collection does not change a Pod that is already being deleted.
             if dependent.deletion.is_some() && job::is_tracked(dependent) {
                 into.insert((Controller::Termination, dependent.key.clone()));
             }
@@ -211,7 +212,8 @@ fn queue_load_balancers(cluster: &Cluster, into: &mut BTreeSet<Work>) {
     queue_key(Controller::LoadBalancer, load_balancer::key(cluster), into);
 }
 
-/// Whether a change concerns a load balancer, a node that carries load balancers, or a Pod that takes ports of a node.
+/// Whether a change concerns a Service of the type `LoadBalancer`, a node that carries the traffic of such Services, or
+/// a Pod with host ports.
 fn affects_load_balancers(change: &Change) -> bool {
     let is_affected = |object: &Arc<Object>| match &object.facts {
         Facts::Service(service) => service.balancer.is_some(),
@@ -236,8 +238,10 @@ fn affects_the_same(change: &Change) -> bool {
         && (old.node.is_empty() || old.node == new.node)
 }
 
-/// Adds the work after a change of a kind that is not cached. The Service's controller corrects or mirrors changed
-/// Endpoints. Owners may wait for the service account or the runtime class of their Pods. A changed CA is repaired.
+/// Adds the work after a change of a kind that is not cached. Changed Endpoints are corrected, or mirrored into
+/// EndpointSlices, by their Service's controller. Owners such as ReplicaSets are queued for a ServiceAccount or a
+/// RuntimeClass, because their Pods may have been refused without it. A changed ConfigMap `kube-root-ca.crt` is
+/// repaired.
 pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let parts = key.parts();
     match (parts.group, parts.resource) {
@@ -266,8 +270,8 @@ fn affected_by_node_rules(cluster: &Cluster, change: &Change, into: &mut BTreeSe
     }
 }
 
-/// Queues the owners whose refused creations may now be allowed, in `namespace` or, when that is empty, in all
-/// namespaces.
+/// Queues all objects that create Pods, directly or not, because admission may now allow what it has refused them. It
+/// does so in `namespace` or, when that is empty, in all namespaces.
 fn wake_owners(cluster: &Cluster, namespace: &str, into: &mut BTreeSet<Work>) {
     const OWNERS: [(Controller, &str, &str); 8] = [
         (Controller::Workload, "quilt.sh", "workloads"),
@@ -286,7 +290,8 @@ fn wake_owners(cluster: &Cluster, namespace: &str, into: &mut BTreeSet<Work>) {
     }
 }
 
-/// Queues a new or changed quota, and the owners that a change of limits may allow to create more.
+/// Queues a new or changed quota. If a change of a quota, a LimitRange, a PriorityClass or a Namespace's labels may let
+/// admission allow more, it also queues the objects that create Pods.
 fn affected_by_limits(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let parts = change.key.parts();
     if let ("", "namespaces", Some(before), Some(after)) = (parts.group, parts.resource, &change.before, &change.after)
@@ -323,8 +328,8 @@ fn affected_by_limits(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
     }
 }
 
-/// Queues the controllers of a namespace's Endpoints, defaults and ephemeral claims. That is too much work for each
-/// change of a quota's usage, so only new limits cause it.
+/// Queues the controllers that create a namespace's Endpoints, default objects (such as the ServiceAccount `default`)
+/// and ephemeral claims. That is too much work for each change of a quota's usage, so only new limits cause it.
 fn wake_other_creators(cluster: &Cluster, namespace: &str, into: &mut BTreeSet<Work>) {
     queue_key(Controller::NamespaceDefaults, cluster.key("", "namespaces", "", namespace), into);
     into.extend(
@@ -386,7 +391,8 @@ fn affected_by_role(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work
     }
 }
 
-/// Queues the work after a change of a definition, which may take or release names that others in its group request.
+/// Queues the work after a change of a definition. That includes all definitions of its API group, because the change
+/// may take or release a name that another of them requests.
 fn affected_by_definition(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     for definition in change.versions().filter_map(|object| object.definition()) {
         let group = cluster.key(definition::GROUP, definition::RESOURCE, "", &definition.group);
@@ -409,14 +415,16 @@ fn affected_by_definition(cluster: &Cluster, change: &Change, into: &mut BTreeSe
         (change.before.as_ref().and_then(|before| before.definition()), after.definition())
         && !before.serves_the_same(after)
     {
-        // References to its kind may have become resolvable.
+        // Queue the objects with an owner in this API group for garbage collection, because their owner references may
+        // have become resolvable.
         let refers = |owner: &Owner| split_api_version(&owner.api_version).0 == after.group;
         let dependents = cluster.all().filter(|object| object.owners.iter().any(refers));
         into.extend(dependents.map(|object| (Controller::Garbage, object.key.clone())));
     }
 }
 
-/// Continues the deletion of a definition once its last object is gone, which a finalizer may have delayed.
+/// Continues the deletion of a definition once the last of its custom objects is gone. A finalizer may have delayed the
+/// removal of that object.
 fn continue_definition_deletion(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let parts = key.parts();
     if let Some(definition) = cluster.definition(parts.group, parts.resource)
@@ -556,7 +564,7 @@ fn queue_owners(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>) {
     let Some(owner) = object.controller() else {
         let parts = object.key.parts();
         if (parts.group, parts.resource) == ("apps", "replicasets") {
-            // An orphan may be adopted.
+            // Queue all Deployments of the namespace, because one of them may adopt this ReplicaSet.
             for deployment in cluster.resource("apps", "deployments", object.namespace()) {
                 into.insert((Controller::Deployment, deployment.key.clone()));
             }
@@ -582,7 +590,8 @@ fn queue_owners(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>) {
     let namespace = if controller == Controller::Volume { "" } else { object.namespace() };
     let Some(key) = cluster.key(group, resource, namespace, &owner.name) else { return };
 
-    // The owner's owner is followed only from a Pod, since sets can name each other as their controller.
+    // Queue the owner's owner only when starting from a Pod. ReplicaSets can name each other as their controller, so
+    // the recursion might not end otherwise.
     if controller == Controller::ReplicaSet
         && object.pod().is_some()
         && let Some(set) = cluster.get(&key)
@@ -593,7 +602,7 @@ fn queue_owners(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>) {
     into.insert((controller, key));
 }
 
-/// Queues the StatefulSets that may wait for the name of a deleted Pod or claim.
+/// Queues the StatefulSets that may be waiting to reuse the name of a deleted Pod or claim.
 fn wake_stateful_set(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let parts = key.parts();
     if !matches!((parts.group, parts.resource), ("", "pods" | "persistentvolumeclaims")) {
@@ -605,8 +614,9 @@ fn wake_stateful_set(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     into.extend(sets.filter(|set| owner.ends_with(set.name())).map(|set| (Controller::StatefulSet, set.key.clone())));
 }
 
-/// Queues the namespace in which a default object has to be restored. Any deleted Service may have held the address of
-/// Service `default/kubernetes`.
+/// Queues the namespace in which a default object, such as the ServiceAccount `default`, has to be restored. Any
+/// deleted Service queues the namespace `default`, because it may have held the address that the Service
+/// `default/kubernetes` needs.
 fn restore_defaults(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let parts = key.parts();
     let namespace = match (parts.group, parts.resource, parts.name) {
@@ -658,7 +668,8 @@ mod tests {
         assert_eq!(work, [(Controller::ReplicaSet, key.clone()), (Controller::Garbage, key)].into());
     }
 
-    /// An object that is taken for plain would not be cached. User data that looks like metadata only costs time.
+    /// `is_plain` never accepts an object that has to be cached. It may reject an object whose user data looks like
+    /// metadata, which only costs the time to parse that object.
     #[test]
     fn plain_objects_are_not_cached() {
         let check = |group: &str, resource: &str, object: &Value, expected: bool| {

@@ -1,4 +1,4 @@
-//! Decides which claims, volumes and attachments to reconcile after a change.
+//! Decides which PersistentVolumeClaims, PersistentVolumes and VolumeAttachments to reconcile after a change.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,7 +45,8 @@ pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
                     && let Some(Facts::Volume(volume)) = cluster.get(&volume_key).map(|found| &found.facts)
                     && let Some(claim) = &volume.claim
                 {
-                    // Another node may wait for the volume.
+                    // Queue the nodes of the claim's Pods, because one of them may have waited for the volume to be
+                    // detached.
                     attach_claim(cluster, claim, into);
                 }
             }
@@ -56,7 +57,7 @@ pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
     let parts = change.key.parts();
     match (parts.group, parts.resource) {
         ("", "persistentvolumeclaims") => affected_by_claim(cluster, change, into),
-        // Queue all volumes, because the deleted node may have held the directories of some.
+        // Queue all volumes, because some of them may have been directories on the deleted node.
         ("", "nodes") if is_gone => {
             let volumes = cluster.resource("", "persistentvolumes", "");
             into.extend(volumes.map(|volume| (Controller::Volume, volume.key.clone())));
@@ -67,7 +68,7 @@ pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
     }
 }
 
-/// Queues those of the nodes whose kubelets leave attaching to the controller.
+/// Queues the controller of VolumeAttachments for each of `nodes` whose kubelet leaves attaching volumes to it.
 pub(super) fn queue_attachments<'a>(nodes: impl Iterator<Item = &'a Arc<Object>>, into: &mut BTreeSet<Work>) {
     let managed = nodes.filter(|node| node.annotation(MANAGED).is_some());
     into.extend(managed.map(|node| (Controller::Attachment, node.key.clone())));
@@ -80,7 +81,7 @@ fn attach_claim(cluster: &Cluster, claim: &Key, into: &mut BTreeSet<Work>) {
     queue_attachments(users.filter_map(|pod| cluster.node(&pod.pod()?.node)), into);
 }
 
-/// Queues the claims that may get a new volume: those that wait for any volume, and those that wait for this one.
+/// Queues the claims that may be bound to `volume`: those that name no volume, and those that name this one.
 fn wake_claims(cluster: &Cluster, volume: &str, into: &mut BTreeSet<Work>) {
     for claim in cluster.resource("", "persistentvolumeclaims", "") {
         if matches!(&claim.facts, Facts::Claim { volume: wanted, .. } if wanted.is_empty() || **wanted == *volume) {
@@ -92,7 +93,8 @@ fn wake_claims(cluster: &Cluster, volume: &str, into: &mut BTreeSet<Work>) {
 /// Queues the volumes, nodes and Pods that wait until a claim is bound or gone.
 fn affected_by_claim(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let Some(before) = &change.before else {
-        // A restored claim is bound from the start, to a volume that may have been released.
+        // Queue the volume of a claim that is created as bound, which happens when a deleted claim is restored. That
+        // volume may have become `Released` in the meantime.
         if let Some(Facts::Claim { volume, is_bound: true }) = change.after.as_ref().map(|after| &after.facts) {
             queue_key(Controller::Volume, cluster.key("", "persistentvolumes", "", volume), into);
         }

@@ -1,6 +1,6 @@
-//! [`Charges`]: serializes the plans that charge the same ResourceQuota. Only one of them could succeed, so the others
-//! wait for it. A *plan* is the transaction that one reconcile has decided on, and *work* is a controller with a key to
-//! reconcile.
+//! [`Charges`]: serializes the plans that *charge* the same ResourceQuota, that is, update the usage in its status. Of
+//! several concurrent plans only one could succeed, so the others wait for it. A *plan* is the transaction that one
+//! reconcile has decided on, and *work* is a controller with a key to reconcile.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -43,7 +43,7 @@ impl Charges {
         None
     }
 
-    /// Notes the result of a plan. The runner calls this for every plan.
+    /// Notes the result of a plan's transaction. It has to be called for every plan that was proposed.
     pub(super) fn end(&mut self, work: &Work, result: &Result<Decision, ProposeError>) {
         if self.writes.is_empty() {
             return;
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
     use crate::view::work::Controller;
 
-    /// A plan waits while another one writes the same quota, and until its own view shows what that has written.
+    /// A plan waits while another plan writes the same quota, and then until it is based on a revision with that write.
     #[tokio::test]
     async fn one_plan_charges_a_quota_at_a_time() {
         let key = |resource: &str, name: &str| Key::new("c", "", resource, "n", name).expect("valid");

@@ -2,7 +2,8 @@
 //! controllers on it.
 //!
 //! A unit of *work* is a controller with a key to reconcile. In a *resync*, a new leader queues the work of every
-//! cached object.
+//! cached object. A cluster is *idle* if it is small, has not changed lately, and has no objects that need a reconcile
+//! as time passes. It needs no index until a change wakes it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -64,9 +65,9 @@ impl ClusterRunner for Index {
         Ok(vec![KeyPrefix::cluster(cluster)?])
     }
 
-    /// Whether a change wakes an idle cluster. The Endpoints of the API server do not: they are written into all
-    /// clusters when a replica is lost, and make no work in a cluster without nodes. Nor do Leases, which are renewed
-    /// all the time.
+    /// Whether a change wakes an idle cluster. The Endpoints of the API server do not, because they are rewritten in
+    /// all clusters when a replica is lost, and cause no work in a cluster without nodes. Nor do Leases, which are
+    /// renewed all the time.
     fn is_woken_by(key: &Key) -> bool {
         !is_ignored(key) && !is_address_of_api(key) && key.parts().group != "coordination.k8s.io"
     }
@@ -150,8 +151,8 @@ fn is_address_of_api(key: &Key) -> bool {
 
 fn read(key: &Key, record: &Record) -> Option<Object> {
     let read = Object::read(key, Revision::new(record.mod_revision), &record.value);
-    // The earlier cached version stays, so that controllers do not take a corrupt object for deleted, and delete
-    // anything because of that.
+    // Return `None` for a corrupt object, which leaves its earlier version in the cache. If it left the cache,
+    // controllers would take it for deleted, and might delete other objects because of that.
     read.inspect_err(|error| tracing::error!(?key, %error, "corrupt object")).ok()
 }
 
@@ -172,7 +173,8 @@ impl Cache {
         let object = read(key, record)?;
         if is_cached(&object) {
             let change = self.cluster.put(object);
-            // This comes before any controller sees the node, because a node that has just reported is reachable.
+            // Count the Node's change as a heartbeat before any controller sees it. Otherwise a node that has just
+            // reported could be taken for unreachable.
             shared.heartbeats.observe(self.cluster.id(), &change, || shared.replica.cluster_time_ms());
             return Some(change);
         }
@@ -181,7 +183,7 @@ impl Cache {
         (change.before.is_some() || is_followed(key)).then_some(change)
     }
 
-    /// Applies one event. Returns `None` if no controller reads its record.
+    /// Applies one watch event to the cache. Returns `None` if no controller reads the record that it is about.
     pub(super) fn take(&mut self, event: &Event, shared: &Shared, size: &mut CacheSize) -> Option<Noted> {
         let key = &event.key;
         let parts = event.key.parts();
@@ -190,7 +192,8 @@ impl Cache {
             self.take_heartbeat(parts.name, shared);
             self.observe_lease(key, record, shared);
         } else if is_lease && self.cluster.node(parts.name).is_none() {
-            // The kubelet may have renewed the Lease after its Node was deleted.
+            // Forget the node's heartbeats again when its Lease is deleted. The kubelet may have renewed the Lease
+            // after the Node was deleted, and that renewal was recorded as a heartbeat.
             shared.heartbeats.forget(self.cluster.id(), parts.name);
         }
 
@@ -231,8 +234,9 @@ impl Cache {
         }
     }
 
-    /// Finds work like [`Cache::find_work`], for an event that another leader may have acted on. Endpoints are deleted
-    /// with their Service, but not Endpoints that were created after its deletion.
+    /// Finds work like [`Cache::find_work`], for an event that another leader may have acted on. The work for a deleted
+    /// Service deletes its Endpoints. That work is left out unless the Endpoints are older than the Service's deletion,
+    /// because newer ones did not belong to that Service.
     pub(super) fn find_remaining_work(&self, noted: &Noted, replica: &Replica) -> BTreeSet<Work> {
         let has_older_endpoints = |service: &Key| {
             let key = self.cluster.key("", "endpoints", service.parts().namespace, service.parts().name);
@@ -284,7 +288,7 @@ mod tests {
         (replica, created)
     }
 
-    /// Returns the deletion or the creation of the Service of those Endpoints.
+    /// Returns the deletion or the creation of a Service with the name of the Endpoints from `start_with_endpoints`.
     fn note_service(is_deleted: bool, revision: u64) -> Noted {
         let key = make_key("services");
         let version = Object::read(&key, Revision::new(1), br#"{"metadata":{"uid":"u"}}"#).ok().map(Arc::new);
@@ -294,7 +298,8 @@ mod tests {
         Noted { key, revision: Revision::new(revision), change, deleted_uid }
     }
 
-    /// A new leader deletes the Endpoints that a deleted Service has left, but not those that were created after it.
+    /// A new leader deletes the Endpoints that a deleted Service has left, but not Endpoints that were created after
+    /// the deletion.
     #[tokio::test]
     async fn a_replayed_deletion_spares_newer_endpoints() {
         let (replica, created) = start_with_endpoints().await;

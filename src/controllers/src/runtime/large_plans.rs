@@ -38,7 +38,9 @@ impl LargePlans {
         }
     }
 
-    /// Whether planning the work can wait for its turn. An owner that has changed may no longer need large objects.
+    /// Whether the work is in the line, and need not be reconciled before its turn. `owner` returns the revision of the
+    /// owner's last change. An owner that has changed since it was last reconciled is not deferred, because it may no
+    /// longer need large objects.
     pub(super) fn is_deferred(&self, work: &Work, owner: impl FnOnce() -> Option<Revision>) -> bool {
         self.planned_at.get(work).is_some_and(|planned_at| owner().is_some_and(|changed_at| changed_at <= *planned_at))
     }

@@ -29,7 +29,7 @@ const BUCKETS: [f64; 8] = [1e-6, 1e-5, 1e-4, 1e-3, 0.01, 0.1, 1.0, 10.0];
 
 type ByName<M> = Family<[(&'static str, &'static str); 1], M>;
 
-/// The metrics of client-go's work queues, for the queues of all clusters together. Clones share them.
+/// The metrics of client-go's work queues, for the queues of all clusters together. Clones update the same metrics.
 #[derive(Clone, Debug)]
 pub(super) struct QueueMetrics {
     depth: ByName<Gauge>,

@@ -1,5 +1,6 @@
 //! Runs the controllers. Every replica keeps an *index* (a cache of the objects) of each cluster that is not idle. The
-//! leader has a *runner* for each index: a loop that reconciles the cluster's objects and writes the resulting *plans*.
+//! leader has a *runner* for each index: a loop that reconciles the cluster's objects. Each reconcile returns a *plan*,
+//! which the runner writes as one transaction.
 //!
 //! All writes go through `propose_local`, which fails once the leadership has ended: a runner that has not noticed the
 //! end yet can do no harm.
@@ -48,15 +49,15 @@ use crate::view::work::Controller;
 use index::Index;
 use runner::Shared;
 
-/// How long a caller waits for the run it requested. The run is finished in any case.
+/// How long `reconcile_now` waits for the controllers. They finish their work even after this deadline.
 const RUN_DEADLINE: Duration = Duration::from_secs(3);
-/// How often the leader asks whether it still has a majority, and for how long an answer holds.
+/// How often the leader checks that it still has a majority, and for how long a successful check is valid.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRMED_FOR_MS: u64 = 2_000;
-/// How often a follower updates its copy of the table of heartbeats.
+/// How often a follower updates its copy of the leader's table of the last heartbeats of nodes.
 const COPY_INTERVAL: Duration = Duration::from_secs(1);
-/// The wait for a copy is short at first, since the leader may have died. It doubles after each failure, since the link may
-/// be slow.
+/// The timeout of a request for that copy. It is short at first, since the leader may have died. It doubles after each
+/// failure, since the link may be slow.
 const COPY_DEADLINE_MIN: Duration = Duration::from_secs(2);
 const COPY_DEADLINE_MAX: Duration = Duration::from_secs(120);
 
@@ -123,8 +124,8 @@ impl Controllers {
         controllers
     }
 
-    /// Has the controllers' writes reviewed in admission. `reviewers` returns the reviewer for a cluster and a service
-    /// account.
+    /// Passes the controllers' writes through admission webhooks and policies. Given a cluster and a service account,
+    /// `reviewers` returns the `Reviewer` that runs them.
     #[must_use]
     pub fn reviewed_by(self, reviewers: impl Fn(&str, &str) -> FoundReviewer + Send + Sync + 'static) -> Self {
         Self { reviewers: Arc::new(reviewers), ..self }
@@ -180,8 +181,8 @@ impl Controllers {
         self.runners.run_now(cluster, RUN_DEADLINE).await
     }
 
-    /// Registers the service for [`ReconcileRequest`]: runs the controllers, then `schedule`, then the controllers
-    /// again for what the new bindings have made possible.
+    /// Registers the service for [`ReconcileRequest`]. It runs the controllers, then the scheduler by calling
+    /// `schedule`, and then the controllers again, so that they act on the newly bound Pods.
     pub fn serve_reconcile<F>(&self, schedule: impl Fn(String) -> F + Send + Sync + 'static)
     where
         F: Future<Output = Result<(), NotRunning>> + Send + 'static,
@@ -204,7 +205,8 @@ impl Controllers {
     pub async fn run(self, shutdown: impl Future<Output = ()> + Send) {
         let shared = self.share();
         let new = move |cluster: &str, inbox| Index::new(Arc::clone(&shared), cluster, inbox);
-        // When the cluster is served again, each of its nodes has its whole timeout.
+        // Forget the heartbeats of a cluster whose index is dropped, so that each of its nodes gets a whole timeout
+        // when the cluster is served again.
         let stopped = |cluster: &str| self.heartbeats.forget_cluster(cluster);
 
         tokio::select! {
@@ -236,8 +238,8 @@ impl Controllers {
         tokio::join!(self.runners.lead(leader), self.keep_confirmed());
     }
 
-    /// Keeps a copy of the leader's table of heartbeats while this replica follows. It asks for the first one at once,
-    /// because a rolling restart hands the leadership to a replica that has just started.
+    /// Keeps a copy of the leader's table of heartbeats while this replica follows. It asks for the first copy at once,
+    /// because in a rolling restart a replica may become leader right after it has started.
     async fn keep_copying(&self) {
         let mut request = CopyRequest::default();
         let mut deadline = COPY_DEADLINE_MIN;
@@ -257,8 +259,8 @@ impl Controllers {
         }
     }
 
-    /// Confirms regularly that this leader runs and that a majority answers it. Only such time counts towards the
-    /// heartbeat timeouts of nodes.
+    /// Confirms regularly that this leader runs and that a majority answers it. Only the time that is confirmed in this
+    /// way counts towards the heartbeat timeouts of nodes.
     async fn keep_confirmed(&self) {
         loop {
             if self.replica.read(Consistency::Linearizable, CONFIRM_INTERVAL).await.is_ok() {

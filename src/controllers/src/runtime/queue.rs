@@ -17,8 +17,8 @@ use crate::view::work::Work;
 
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// Work that took long *rests*: it is not repeated before this many times as long. Otherwise a Service would count its
-/// thousand Pods a thousand times while they start.
+/// After a slow reconcile, the work *rests*: it is not repeated for this many times the duration of that reconcile.
+/// Otherwise a Service would count its thousand Pods a thousand times while they start.
 const REST: u32 = 20;
 /// Shorter rests are omitted.
 const REST_MIN: Duration = Duration::from_millis(10);
@@ -27,9 +27,9 @@ const REST_MAX: Duration = Duration::from_secs(1);
 const RESTING: usize = 1_000;
 /// The least time between two writes of one key, if the writes can wait.
 const PACE: Duration = Duration::from_secs(1);
-/// Once this many such writes are remembered, the ones that no longer delay anything are removed.
+/// Once `paced` has this many entries, those that no longer delay a write are removed.
 const PACED: usize = 1_000;
-/// Once this many last writes are remembered, the ones that the view shows are removed.
+/// Once `written` has this many entries, the writes that the view already shows are removed.
 const WRITTEN: usize = 1_000;
 /// The capacity that an empty queue keeps.
 const KEPT_CAPACITY: usize = 1_000;
@@ -74,7 +74,7 @@ impl Queue {
         }
     }
 
-    /// Queues work at `at`, unless it is pushed before. Of several times the earliest counts.
+    /// Queues work at the time `at`. If the same work is given several times, only the earliest counts.
     pub(super) fn push_at(&mut self, work: Work, at: Instant) {
         if let Some(known) = self.due.get(&work) {
             if known.0 <= at {
@@ -88,8 +88,8 @@ impl Queue {
         self.due.insert(work, (at, self.sequence));
     }
 
-    /// Returns the next work that may be done on a view at `reached`. The caller then calls [`Queue::done`],
-    /// [`Queue::wrote`] or [`Queue::failed`].
+    /// Returns the next work that may be done on a view at the revision `reached`. The caller then calls
+    /// [`Queue::done`], [`Queue::wrote`] or [`Queue::failed`].
     pub(super) fn pop(&mut self, now: Instant, reached: Revision) -> Option<Work> {
         // Forget the writes that the view shows. Otherwise the entry of work that has deleted its object, and is never
         // queued again, would stay forever.
@@ -147,7 +147,7 @@ impl Queue {
         None
     }
 
-    /// Has the work rest after it took this long.
+    /// Begins the rest of work whose reconcile has lasted for `took`.
     pub(super) fn rest(&mut self, work: Work, took: Duration, now: Instant) {
         let pause = took.saturating_mul(REST).min(REST_MAX);
         if pause < REST_MIN {
@@ -187,7 +187,8 @@ impl Queue {
         self.release(work);
     }
 
-    /// Whether a write that can wait is made now. If not, the work is done for the moment, and queued again.
+    /// Returns whether a write that can wait may be made now. If not, this ends the work, and queues it for the time at
+    /// which the write is due.
     pub(super) fn is_due(&mut self, work: &Work, now: Instant) -> bool {
         if let Some(due) = self.paced.get(work).map(|last| *last + PACE).filter(|due| *due > now) {
             self.done(work);
@@ -229,8 +230,8 @@ impl Queue {
         !self.ready.is_empty()
     }
 
-    /// Whether no work is left, retries included. Work for a later time does not count, and a view that is not up to
-    /// date may still bring more.
+    /// Whether no work is ready, being done, or waiting for the view or for a retry. Other work that is queued for a
+    /// later time does not count. More work may still come if the view is not up to date.
     pub(super) fn is_quiet(&self) -> bool {
         self.ready.is_empty() && self.busy.is_empty() && self.unseen.is_empty() && self.failures.is_empty()
     }

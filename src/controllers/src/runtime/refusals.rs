@@ -1,6 +1,7 @@
 //! [`Refusals`]: handles plans that are refused as a whole, because they exceed the tenant's storage budget, the memory
-//! or the disk, or are too large. Such a plan is tried with half as many new objects, down to one, so that all room is
-//! used. If that is refused too, the controller gets the reason, and creates nothing until a pause has ended.
+//! or the disk, or are too large. Such a plan is made again with half as many new objects, down to one, so that the
+//! remaining space is used up. If a single object is refused too, a *pause* begins: the controller is told why, and
+//! creates nothing for that key until the pause has ended.
 //!
 //! A *plan* is the transaction that one reconcile has decided on, and *work* is a controller with a key to reconcile. A
 //! plan's *admitted* objects are the new objects in it, which have passed admission.
@@ -85,7 +86,8 @@ mod tests {
     use super::*;
     use crate::view::work::Controller;
 
-    /// Any room is filled exactly, with few plans. Then the pauses grow, and the first reason stays.
+    /// However many objects fit, exactly that many are created, with few plans. After that the pauses grow, and keep
+    /// the message of the first refusal.
     #[test]
     fn the_room_is_filled_before_the_pauses_begin() {
         let work = (Controller::ReplicaSet, Key::new("c", "apps", "replicasets", "n", "web").expect("valid"));

@@ -17,7 +17,8 @@ const STEP: Duration = if cfg!(test) { Duration::ZERO } else { Duration::from_mi
 /// The most entries that one step of a resync adds to an empty queue.
 const WORK_MAX: usize = if cfg!(test) { 2 } else { 32 };
 
-/// All work is collected before any is queued, so that an owner is not reconciled again for each part of its Pods.
+/// The progress of a resync. All work is collected before any is queued. Otherwise an owner, such as a ReplicaSet,
+/// would be reconciled again after each step that visits some of its Pods.
 #[derive(Debug, Default)]
 pub(super) struct Resync {
     /// The last object whose work was collected.
@@ -29,8 +30,8 @@ pub(super) struct Resync {
     taken: u64,
 }
 
-/// Returns the order of a controller's work. Work with a deadline comes first. Garbage collection, which looks at every
-/// owned Pod, comes last.
+/// Returns the position of a controller's work in the resync. Nodes and CronJobs, which have deadlines, come first.
+/// Garbage collection, which looks at every owned Pod, comes last.
 const fn rank(controller: Controller) -> u8 {
     match controller {
         Controller::Node | Controller::CronJob => 0,
@@ -46,7 +47,7 @@ impl Resync {
         while !resync.advance(cluster, queue) {}
     }
 
-    /// Whether the queue has room for the next step.
+    /// Whether the next step may be done, because the queue has handed out the work of the last one.
     pub(super) const fn is_due(&self, queue: &Queue) -> bool {
         queue.count_taken() >= self.taken
     }

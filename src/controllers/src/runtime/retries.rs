@@ -12,7 +12,7 @@ pub(super) struct Retries {
 }
 
 impl Retries {
-    /// Notes how many writes of the work's last plan were refused.
+    /// Notes how many writes were refused in the last reconcile of this work.
     pub(super) fn note_refused(&mut self, work: &Work, writes: usize) {
         let before = if writes == 0 { self.by_work.remove(work) } else { self.by_work.insert(work.clone(), writes) };
         self.total = self.total + writes - before.unwrap_or_default();

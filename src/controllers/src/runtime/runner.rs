@@ -1,9 +1,9 @@
 //! [`Runner`]: runs the controllers of one cluster while this replica leads. Its loop applies the changes of the watch
 //! to the cache, reconciles the keys that they queue, and proposes the resulting plans.
 //!
-//! A *plan* is the writes of one reconcile. A *turn* is a bounded run of reconciles between two reads of the watch. The
-//! *resync* queues every object once under a new leader. A *pause* is the time for which a key waits after its plan was
-//! refused.
+//! A *plan* is the writes of one reconcile, and *work* is a controller with a key to reconcile. A *turn* is a bounded
+//! run of reconciles between two reads of the watch. The *resync* queues every object once under a new leader. A
+//! *pause* is the time for which a key may create no objects after its plan was refused as a whole.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -54,17 +54,18 @@ const IN_FLIGHT_MAX: usize = 16;
 const PAGE_BYTES: usize = 1 << 20;
 /// Most reconciles between two reads of the watch.
 const STEPS_MAX: usize = 64;
-/// After this time the runners of other clusters get the thread.
+/// A turn ends after this time, so that the runners of other clusters get the thread.
 const TURN_MAX: Duration = Duration::from_millis(5);
-/// The reason of Events about a tenant's budget. They are accepted beyond the budget, if no other Events are written
-/// with them.
+/// The `reason` of the Events that report a tenant's exceeded storage budget. Such Events are stored although the
+/// budget is exceeded, if their transaction has no other Events.
 const BUDGET_EXCEEDED: &str = "BudgetExceeded";
-/// A runner that has reported a lasting problem stays for as long as that Event is kept. A new runner would report the
-/// problem in another Event.
+/// After a plan with Events but no writes, which reports a lasting problem, the runner of an idle cluster keeps running
+/// for this time. That is how long an Event is kept. A new runner would not know the Event, and would report the
+/// problem in a second one.
 const REPORTING: Duration = Duration::from_secs(3_600);
 const READ_DEADLINE: Duration = Duration::from_secs(5);
-/// The last leader has probably not seen changes that are younger than this, so a new runner queues their work at once.
-/// The work of older changes is queued just before the resync.
+/// The previous leader has probably not seen changes that are younger than this, so a new runner queues their work at
+/// once. The work of older changes is queued just before the resync.
 pub(super) const UNSEEN: Duration = Duration::from_millis(250);
 
 /// The state that the runners of all clusters share.
@@ -117,9 +118,10 @@ pub(super) struct Memory {
     recorder: Recorder,
     /// Events that nodes report.
     node_recorder: Recorder,
-    /// Events about refused plans. They do not wait behind the others.
+    /// Events about plans that were refused as a whole. They have their own queue, so they do not wait behind others.
     refusal_recorder: Recorder,
-    /// Events about refused writes. Each retry repeats them, so they would fill the queue of the other Events.
+    /// Events about writes that admission has refused. They have their own queue, because each retry repeats them, and
+    /// they would fill the queue of the other Events.
     admission_recorder: Recorder,
 }
 
@@ -145,7 +147,8 @@ pub(super) struct Runner<'a> {
     memory: &'a mut Memory,
     settings: Settings,
     queue: Queue,
-    /// Changes that the last leader may not have finished. They stay in the index until their work is queued, before the resync.
+    /// Recent changes whose work the previous leader may not have finished. The `Index` owns them, and each stays there
+    /// until its work is queued, which happens before the resync.
     recent: &'a mut VecDeque<(Instant, Noted)>,
     /// The resync of all objects; `None` once every object has been queued.
     resync: Option<Resync>,
@@ -155,7 +158,8 @@ pub(super) struct Runner<'a> {
     charges: Charges,
     refusals: Refusals,
     retries: Retries,
-    /// Nothing is reconciled before this time: see [`WritePaces::count_plan`].
+    /// Nothing is reconciled before this time, which limits the tenant's rate of writes: see
+    /// [`WritePaces::count_plan`].
     resume_at: Instant,
     large_plans: LargePlans,
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
@@ -205,6 +209,8 @@ impl<'a> Runner<'a> {
 
     /// Runs the loop. Returns when nothing is left to do in an idle cluster.
     pub(super) async fn run(&mut self, changes: &mut Changes) -> Result<(), RunnerError> {
+        // Each step of the resync needs a `Turn`: a permit for a few milliseconds of work that is not urgent, which
+        // only one cluster of a tenant holds at a time.
         let mut awaited_turn = None::<BoxFuture<'static, Turn>>;
         let mut turn = None;
         loop {
@@ -255,12 +261,14 @@ impl<'a> Runner<'a> {
 
     /// Returns when the loop has something to do even if nothing changes.
     fn find_wake_time(&mut self) -> Option<Instant> {
-        // One turn takes only so much work. The rest that is ready gets its turn right after the watch.
+        // Wake at once if work is ready. One turn does only a limited amount, and the rest follows the next read of the
+        // watch.
         let queued = if self.queue.has_ready() { Some(Instant::now()) } else { self.queue.next_due() };
         let work_due = queued.into_iter().chain(self.large_plans.next_due(Instant::now())).min();
         let due = match work_due {
             Some(due) if self.in_flight.len() < IN_FLIGHT_MAX => Some(due.max(self.resume_at)),
-            // The runner stays until `resume_at`, because a new runner would not wait for it.
+            // Wake at `resume_at` even without work. That keeps the runner from ending earlier: a new runner would not
+            // know `resume_at`, and would exceed the tenant's rate of writes.
             _ => (self.resume_at > Instant::now()).then_some(self.resume_at),
         };
 
@@ -304,8 +312,8 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Returns the settings, with the limit of finished Pods that follows from the tenant's current usage if the
-    /// controller needs it.
+    /// Returns the settings for a reconcile of `controller`. For the controller that deletes finished Pods, their limit
+    /// is lowered to what the tenant's storage budget allows at present.
     fn complete_settings(&self, controller: Controller) -> Settings {
         let mut settings = self.settings;
         if controller == Controller::Termination
@@ -368,7 +376,7 @@ impl<'a> Runner<'a> {
         }
 
         self.write_events();
-        // More work may be ready than one turn takes, and the watch gets its turn first.
+        // Yield to other tasks, so that the watch can deliver changes before the next turn, even if more work is ready.
         tokio::task::yield_now().await;
         Ok(())
     }
@@ -437,7 +445,8 @@ impl<'a> Runner<'a> {
         self.queue.failed(work, Instant::now());
     }
 
-    /// Proposes a plan that was made at `now`, or leaves that for later.
+    /// Proposes a plan that was made at `now`. If the plan has to wait, it is dropped, and its key is reconciled again
+    /// later.
     fn carry_out(&mut self, work: Work, plan: Plan, now: Instant) {
         if !plan.size.pause.is_zero() && !self.large_plans.may_write(&work, Instant::now()) {
             self.queue.done(&work);
@@ -510,7 +519,7 @@ impl<'a> Runner<'a> {
         self.queue.push(work);
     }
 
-    /// Reconciles a key again with the answers that it has waited for.
+    /// Queues a key again, now that the webhooks' answers that its reconcile has waited for have arrived.
     fn resume(&mut self, work: Work, attempt: Result<Attempt, Unanswered>) {
         let Ok(attempt) = attempt else { return self.retry_planning(&work) };
         self.reviewed.insert(work.clone(), attempt);
@@ -570,7 +579,7 @@ impl<'a> Runner<'a> {
         Some(Instant::now() + Duration::from_millis(due.saturating_sub(now)))
     }
 
-    /// Writes Events in the background, after all writes that matter more.
+    /// Writes the next batch of Events as a background proposal, which has a lower priority than other writes.
     fn write_events(&mut self) {
         if self.writing_events {
             return;
@@ -664,7 +673,8 @@ fn create_span(work: &Work) -> Span {
     )
 }
 
-/// Reads the settings from the cluster's record and the feature level. Uses defaults for what the record omits.
+/// Reads the settings from the cluster's stored record and from the *feature level*, which says which features all
+/// replicas support. Uses defaults for what the record omits.
 fn read_settings(shared: &Shared, record: &[u8]) -> Settings {
     #[derive(Default, Deserialize)]
     struct ClusterRecord {
@@ -704,7 +714,7 @@ async fn sleep_until(time: Option<Instant>) {
     }
 }
 
-/// The replica's state at the revision of the cache, and its CAs.
+/// The replica's state at the revision of the cache, and the CAs with which Pods verify the API.
 struct Applied(quilt_raft::View, Option<Arc<str>>);
 
 impl Source for Applied {

@@ -1,4 +1,5 @@
-//! Views of whole objects, one for each kind that controllers load, with the group and resource where it is stored.
+//! Views of whole objects, one for each kind that controllers load, with the group and resource where it is stored. A
+//! *view* borrows an object's JSON, and has one method for each field that controllers read.
 //!
 //! These views cannot wrap an arbitrary JSON value: they come from a [`Loaded`](super::Loaded) object of their kind. Each
 //! row gives a method's name, the function of [`field`] that reads the value, and the path of the field.

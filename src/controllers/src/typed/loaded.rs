@@ -1,4 +1,5 @@
-//! [`Loaded`]: a stored object whose kind is part of its type, so that its fields are read through the view of that kind.
+//! [`Loaded`]: a stored object whose kind is part of its type, so that its fields are read through the view of that
+//! kind. A *view* borrows an object's JSON, and has one method for each field that controllers read.
 
 use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};

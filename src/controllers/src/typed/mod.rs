@@ -1,14 +1,14 @@
 //! Typed views of the JSON objects that controllers read.
 //!
 //! A view borrows a JSON value and has one method for each field that some controller reads, so a misspelled field does
-//! not compile. The view of a whole object also stands for its kind: `view.load_as::<kind::Job>(key)` returns a
-//! `Loaded<kind::Job>`, whose `fields()` are a [`Job`] and nothing else.
+//! not compile. The view of a whole object can only be obtained from an object of its kind: `load_as::<kind::Job>(key)`
+//! returns a `Loaded<kind::Job>`, whose `fields()` are a [`Job`] and nothing else.
 //!
 //! - `loaded.rs` has [`Loaded`], a stored object whose kind is part of its type.
 //! - `kinds.rs` lists the views of whole objects, and generates the marker types in [`kind`].
 //! - `views.rs` lists the views of parts of objects, and of fields that several kinds share.
-//! - `tests.rs` checks both lists against the schemas of the Kubernetes types, and also the paths that are literals in
-//!   the source.
+//! - `tests.rs` checks both lists against the schemas of the Kubernetes types. It also checks the field paths that the
+//!   controllers' source spells out as literals.
 
 pub(crate) use self::kinds::*;
 pub(crate) use self::loaded::{Document, Kind, Loaded, Revisioned};

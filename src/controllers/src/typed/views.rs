@@ -1,4 +1,5 @@
-//! Views of the parts of objects, such as a container or a condition, and of fields that several kinds share.
+//! Views of the parts of objects, such as a container or a condition, and of fields that several kinds share. A *view*
+//! borrows a JSON value, and has one method for each field that controllers read.
 //!
 //! These views wrap any JSON value. Each row gives a method's name, the function of [`field`] that reads the value, and
 //! the path of the field.

@@ -1,9 +1,11 @@
-//! [`Brake`]: decides when a node that is not ready gets the taint that evicts its Pods, by the rate limits of
-//! Kubernetes' node lifecycle controller. When many nodes are silent, the fault is more likely between them and the
-//! control plane, and there is no room for their Pods.
+//! [`Brake`]: decides when a node that is not ready gets the `NoExecute` taint that evicts its Pods, by the rate limits
+//! of Kubernetes' node lifecycle controller. When many nodes are *silent* (send no heartbeats), evictions are slowed or
+//! stopped: the fault is then more likely between them and the control plane, and there is no room for their Pods.
 //!
-//! Unlike Kubernetes it also looks ahead, by counting nodes that are about to time out. Nodes reach their timeouts
-//! seconds apart, and a grace period may be zero: the first lost node must not be taken for the only one.
+//! A node is *lost* if it is not ready, or has been silent for the whole heartbeat timeout. Unlike Kubernetes, the
+//! brake also counts the nodes that are about to time out. Nodes that fail together reach their timeouts seconds apart,
+//! and a Pod may tolerate the taint for zero seconds. If only lost nodes were counted, the first of them would look
+//! like a single failure, and its Pods would be evicted.
 
 mod sightings;
 
@@ -16,7 +18,7 @@ use self::sightings::Sightings;
 use crate::cache::object::{Object, Ready};
 use crate::view::{ReconcileContext, Urgency, View};
 
-/// A zone is partly disrupted if this share of its nodes is not ready, and these are at least three.
+/// A zone is *partly disrupted* if at least this percentage of its nodes is lost, and at least three, but not all.
 const DISRUPTED_PERCENT: usize = 55;
 const DISRUPTED_NODES_MIN: usize = 3;
 /// Evictions stop in such a zone unless it has more nodes than this.
@@ -24,9 +26,9 @@ const SMALL_ZONE_MAX: usize = 50;
 /// The time between the taints of two nodes in a zone: usually, and when the zone is partly disrupted.
 const INTERVAL_MS: u64 = 10_000;
 const SLOW_INTERVAL_MS: u64 = 100_000;
-/// Nodes with this label are not counted.
+/// Nodes with this label are left out when the nodes of a zone are counted.
 pub(crate) const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
-/// The labels of the region and of the zone. The deprecated one of each pair wins.
+/// The labels of the region and of the zone. The first of each pair is deprecated, and has precedence.
 const ZONE_LABELS: [[&str; 2]; 2] = [
     ["failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"],
     ["failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"],
@@ -36,8 +38,8 @@ const ZONE_LABELS: [[&str; 2]; 2] = [
 const POLL_MS: u64 = 5_000;
 /// How often such a node is reconciled while other nodes are about to send a heartbeat or to reach their timeout.
 const RETRY_MS: u64 = 1_000;
-/// The counts of nodes are reused for one millisecond per this many nodes, so that an outage does not take quadratic
-/// time.
+/// The counts of nodes are reused for one millisecond per this many nodes. Otherwise the reconcile of each lost node
+/// would count all nodes again, which takes quadratic time when many are lost.
 const NODES_PER_MS: usize = 50;
 
 /// How fast the lost nodes of a zone get the taint.
@@ -53,8 +55,8 @@ enum Pace {
 }
 
 impl Pace {
-    /// Returns the pace of a zone. A zone that is lost as a whole is emptied as usual, if another zone has a ready
-    /// node.
+    /// Returns the pace of a zone. If all of its nodes are lost, their Pods are evicted at the normal pace, provided
+    /// that another zone has a ready node.
     const fn for_zone(nodes: usize, lost: usize, is_outage: bool) -> Self {
         let is_partial = lost < nodes && lost >= DISRUPTED_NODES_MIN && lost * 100 >= nodes * DISRUPTED_PERCENT;
         match (is_outage, is_partial) {
@@ -93,20 +95,22 @@ struct Zone {
     expected: Pace,
     /// When evictions ceased to be stopped.
     resumed_ms: u64,
-    /// The last node that was to get the taint, and when.
+    /// The last node whose taint has passed admission, and when. The write of that taint may still have failed.
     last: Option<(String, u64)>,
 }
 
 #[derive(Debug, Default)]
 struct BrakeState {
     zones: BTreeMap<String, Zone>,
-    /// Until when the counts are used.
+    /// Until when the counts in `zones` are reused without counting again.
     counted_until_ms: u64,
-    /// The pace that each node's last Event has reported, and the time of that reconcile, which may be repeated.
+    /// For each node, the pace that its last warning Event has reported, and the time of the reconcile that made the
+    /// Event. A node gets one Event for each change of the pace. But a reconcile that has waited for webhooks is run
+    /// again with the same time, and that run has to return the warning again.
     reported: HashMap<String, (Pace, u64)>,
 }
 
-/// The leader's memory of the nodes of one cluster. A new leader counts them again.
+/// The leader's in-memory state about the nodes of one cluster. A new leader counts the nodes again.
 #[derive(Debug, Default)]
 pub struct Brake {
     state: Mutex<BrakeState>,
@@ -190,8 +194,9 @@ fn explain(count: Count, pace: Pace) -> Option<String> {
     }
 }
 
-/// Returns how much longer a node has to be silent before it is blamed for that. After an outage, some nodes are back
-/// before the others.
+/// Returns how much longer a silent node has to stay silent before it may be tainted or lose Pods. The timeout starts
+/// again after a period in which all nodes were silent, because after such an outage some nodes reconnect later than
+/// others, through no fault of their own.
 fn doubt_ms(view: &View<'_>, node: &Object, ready: Ready, now_ms: u64) -> u64 {
     let timeout_ms = view.settings.node_timeout_secs * 1000;
     if ready != Ready::Unknown {
@@ -207,7 +212,7 @@ pub(crate) struct TaintDecision {
     pub(crate) is_tainted: bool,
     /// When the decision may change.
     pub(crate) recheck_at: Option<Timestamp>,
-    /// The message of an Event that says why the taint is held back.
+    /// The message of an Event that says why the node does not get the taint yet.
     pub(crate) warning: Option<String>,
 }
 
@@ -264,15 +269,17 @@ impl Brake {
         decision
     }
 
-    /// Makes the other nodes of the zone wait, because admission has allowed the taint of this one.
+    /// Notes that admission has allowed the taint of this node. The next taint in its zone has to wait for one
+    /// interval.
     pub(crate) fn take_turn(&self, node: &Object, now_ms: u64) {
         if node.node().is_some_and(|facts| facts.unavailable_since.is_none()) {
             self.state.lock().zones.entry(zone_of(node)).or_default().last = Some((node.name().to_owned(), now_ms));
         }
     }
 
-    /// Returns when a Pod has to leave a node that has had the taint `since` then, if the Pod tolerates that for
-    /// `seconds`. Only time in which a leader has served counts, and none before the node was last ready.
+    /// Returns when a Pod has to leave a node that was tainted at `since`, if the Pod tolerates the taint for
+    /// `seconds`. Only the time in which the control plane had a working leader counts, and none before the node was
+    /// last ready.
     pub(crate) fn due(
         &self,
         view: &View<'_>,
@@ -333,8 +340,8 @@ impl Zone {
             return turn_ms;
         }
 
-        // When some nodes have returned, the others may be about to, so they get a whole timeout after evictions
-        // resume.
+        // After evictions were stopped, wait a whole timeout from when they resumed. They resume because some nodes are
+        // ready again, and the other nodes may be about to follow.
         let resumed_for_ms = view.heartbeats.served_ms(self.resumed_ms, now_ms);
         turn_ms.max((view.settings.node_timeout_secs * 1000).saturating_sub(resumed_for_ms))
     }

@@ -32,8 +32,9 @@ impl Entropy {
         uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid().to_string()
     }
 
-    /// Returns five letters and digits to end a generated name with. No suffix is returned twice: a plan's compares
-    /// reject the name of a stored object, but of two new objects with one name, the second would overwrite the first.
+    /// Returns five letters and digits to end a generated name with. No suffix is returned twice, because a plan's
+    /// preconditions detect only a collision with a stored object. If two new objects of one plan had the same name,
+    /// the second would overwrite the first.
     pub fn suffix(&mut self) -> String {
         loop {
             let suffix: String = quilt_values::names::encode_hash(self.next()).chars().take(5).collect();
@@ -53,7 +54,7 @@ impl Entropy {
 mod tests {
     use super::*;
 
-    /// Among so many independent suffixes, about 14 pairs would be equal.
+    /// If the 20,000 suffixes were drawn independently, about 14 pairs would be equal.
     #[test]
     fn no_suffix_is_drawn_twice() {
         let mut entropy = Entropy::new(7);

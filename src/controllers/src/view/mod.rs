@@ -1,6 +1,6 @@
-//! The inputs of a reconcile. A [`View`] has the cached objects of a cluster, the leader's memory and the cluster's
-//! settings, and loads whole objects from the replica's own state. A [`ReconcileContext`] has the time and random numbers.
-//! A *plan* is the transaction that a reconcile returns.
+//! The inputs of a reconcile. A [`View`] has the cached objects of a cluster, the leader's in-memory state (such as the
+//! heartbeats of nodes) and the cluster's settings, and loads whole objects from the replica's own state. A
+//! [`ReconcileContext`] has the time and random numbers. A *plan* is the transaction that a reconcile returns.
 //!
 //! - `work.rs` lists the controllers. A controller and a key are one unit of work.
 //! - `entropy.rs` has the seeded random numbers.
@@ -56,8 +56,8 @@ pub trait Source: Send + Sync {
     /// The state could not be read.
     fn record(&self, key: &Key) -> Result<Option<Record>, LoadError>;
 
-    /// Returns up to `limit` records under `prefix` in key order, starting after `after`. Only an empty page is the
-    /// end.
+    /// Returns up to `limit` records under `prefix` in key order, starting after `after`. A page may be shorter
+    /// although more records follow, so only an empty page marks the end.
     ///
     /// # Errors
     /// The state could not be read.
@@ -100,7 +100,8 @@ pub struct View<'a> {
     pub pause: Option<&'a Pause>,
 }
 
-/// How many objects a plan may create, after earlier plans were refused as a whole.
+/// How many objects a plan may create. The number is lowered after a plan for the same key was refused as a whole, for
+/// example because it exceeded the tenant's storage budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allowance<'a> {
     /// At most this many objects.
@@ -131,11 +132,12 @@ pub struct Settings {
     pub service_range: Option<Range>,
     /// The defaults and validation that every replica has.
     pub rules: Rules,
-    /// Whether every replica takes back the conditions that controllers write about lost nodes.
+    /// Whether controllers may store conditions about lost nodes, such as that their Pods are not ready. That requires
+    /// every replica to be of a release that also clears these conditions again.
     pub written_conditions: bool,
     /// The Pod Security level that no namespace goes below.
     pub pod_security_floor: Level,
-    /// The time for which the data of a deleted claim is kept.
+    /// The time for which the data of a deleted PersistentVolumeClaim is kept.
     pub history_window_secs: u64,
     /// The epoch of the control plane: a number that changes with each restore from a backup, and is 0 before the
     /// first.
@@ -184,8 +186,9 @@ pub struct ReconcileContext {
 }
 
 impl ReconcileContext {
-    /// Returns the wall time at which to reconcile again for a timeout that has `left_ms` to run. Such a timeout stands
-    /// still while the leader has no majority, so the wait has a minimum that prevents a busy loop.
+    /// Returns the wall time at which to reconcile again for a timeout that has `left_ms` to run. The wait has a
+    /// minimum, because the timeouts of nodes do not advance while the leader has no majority, and a tiny `left_ms`
+    /// would then cause a busy loop.
     pub(crate) fn after_ms(&self, left_ms: u64) -> Timestamp {
         const PAUSE_MIN_MS: u64 = 100;
         Timestamp(self.now.0.saturating_add(if left_ms == 0 { 0 } else { left_ms.max(PAUSE_MIN_MS) }))
@@ -247,8 +250,9 @@ impl View<'_> {
     }
 }
 
-/// Fills in the defaults of the kind that is stored at `key`. Objects get them when they are created and when they are
-/// loaded: one that is older than a default must still equal what would be written today.
+/// Fills in the defaults of the kind that is stored at `key`. Objects get them when they are created, and again when
+/// they are loaded. That way, an object that was stored before a default was introduced still equals what a controller
+/// would write today.
 pub(crate) fn complete(key: &Key, value: &mut Value) {
     let parts = key.parts();
     if let Some(kind) = registry().stored(parts.group, parts.resource) {

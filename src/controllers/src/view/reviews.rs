@@ -1,6 +1,6 @@
 //! [`AccountReviews`]: the questions of one reconcile to admission webhooks and policies, and their answers. Each
 //! question is asked under the service account that the matching controller has in Kubernetes. One controller here may
-//! do the work of several of those.
+//! do the work of several Kubernetes controllers, and then uses several accounts.
 //!
 //! A *reviewer* answers the questions for one account. A *plan* is the transaction that the reconcile decides on. In
 //! each *round*, the reconcile makes a plan, and the answers that the plan lacks are fetched.
@@ -24,10 +24,11 @@ use crate::view::work::{Controller, Work};
 /// Finds the reviewer for a cluster and an account. A cluster without webhooks and policies has none.
 pub(crate) type Reviewers = Arc<dyn Fn(&str, &str) -> Result<Option<Arc<dyn Reviewer>>, ReadError> + Send + Sync>;
 
-/// The user of the loops that run in Kubernetes' API server.
+/// The user name of the controllers that Kubernetes runs inside its API server.
 const API_SERVER: &str = "system:apiserver";
-/// After this many rounds of questions, a plan is written with the answers that it has. An object that keeps changing raises a
-/// new question in each round, and so does each refusal that makes room for another write.
+/// After this many rounds, a plan is written with the answers that it has. The rounds might not end otherwise: an
+/// object that keeps changing raises a new question in each round. So does each refused write, if another write then
+/// takes its place in the plan.
 const ROUNDS_MAX: usize = 12;
 
 /// What a request does to an object.
@@ -41,7 +42,7 @@ pub(crate) enum Verb<'a> {
 pub struct AccountReviews {
     work: Work,
     reviewers: Reviewers,
-    /// The reviews, by account and by the subresource through which that account updates.
+    /// The questions and answers so far, by account and by the subresource through which that account updates.
     by_account: Mutex<BTreeMap<(&'static str, &'static str), Arc<Reviews>>>,
     rounds: usize,
     /// The number of writes that reviewers have refused in the last plans of the cluster's other objects.
@@ -79,7 +80,8 @@ impl AccountReviews {
         self.work.0 == Controller::Endpoints && key.parts().resource == "endpoints"
     }
 
-    /// Returns the reviews of the controller's usual account. Which requests a reviewer wants is the same for all accounts.
+    /// Returns the reviews of the controller's usual account. They also tell which requests the webhooks and policies
+    /// match, because that is the same for all accounts.
     pub(crate) fn of_controller(&self) -> Result<Arc<Reviews>, LoadError> {
         self.of_account(name_usual_account(&self.work), "")
     }

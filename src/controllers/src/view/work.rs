@@ -26,7 +26,7 @@ pub enum Controller {
     /// Status of `PodDisruptionBudgets`.
     Budget,
     Node,
-    /// Removes Pods whose node will not report their end, and finished Pods beyond a limit.
+    /// Removes Pods whose node will never report that they have stopped, and finished Pods beyond a limit.
     Termination,
     /// Garbage collection by owner references.
     Garbage,

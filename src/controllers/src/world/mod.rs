@@ -1,5 +1,6 @@
-//! A whole cluster in memory for tests: records, the view over them, and a loop that reconciles until nothing changes.
-//! A *plan* is the transaction that one reconcile returns, and its *compares* are its preconditions.
+//! [`World`]: a whole cluster in memory for tests. It has the stored records, the controllers' cache of them, and a
+//! loop that reconciles until nothing changes. A *plan* is the transaction that one reconcile returns, and its
+//! *compares* are its preconditions.
 //!
 //! `reviewer.rs` gives such a [`World`] admission webhooks.
 
@@ -131,7 +132,7 @@ impl World {
         let record = Record {
             create_revision: created,
             mod_revision: self.revision,
-            // The control plane's own records contain no revision.
+            // A value that is not a Kubernetes object has no `resourceVersion`, so no revision is inserted into it.
             value: if encoded.splice_at == 0 { encoded.bytes.clone() } else { encoded.splice(self.revision) },
             splice_at: encoded.splice_at,
             ..Record::default()
@@ -182,8 +183,8 @@ impl World {
         found.map(|(key, record)| (key.clone(), serde_json::from_slice(&record.value).expect("json"))).collect()
     }
 
-    /// Reconciles without applying the plan. It also checks that a webhook which allows everything would not change the
-    /// plan, so every test shows that too.
+    /// Reconciles a key, and returns the plan without applying it. It also checks that a webhook which allows
+    /// everything would not change the plan, so every test that calls this method checks that too.
     pub(crate) fn plan(&self, controller: Controller, key: &Key) -> Plan {
         let work = (controller, key.clone());
         let entropy = Entropy::new(u128::from(self.revision) << 64 | u128::from(self.now.0));
@@ -330,7 +331,7 @@ impl World {
         panic!("does not settle: {:?}", self.work);
     }
 
-    /// Keeps only the records, like a change of the leader.
+    /// Rebuilds the cache and the queued work from the stored records, as a new leader does.
     pub(crate) fn restart(&mut self) {
         self.cluster = Cluster::new("c");
         self.runaways = Runaways::default();
@@ -355,7 +356,7 @@ impl World {
         self.settle_with(|_| {});
     }
 
-    /// Lets time pass, with heartbeats of `alive`, and reconciles.
+    /// Lets time pass, with heartbeats of the nodes in `alive`, and reconciles until nothing changes.
     pub(crate) fn pass(&mut self, seconds: u64, alive: &[&str]) {
         self.pass_time(seconds, alive);
         self.settle();

@@ -1,4 +1,5 @@
-//! Webhooks for a [`World`], and the reconcile that waits for them.
+//! Admission webhooks for a [`World`], which is a cluster in memory for tests, and a reconcile that waits for their
+//! answers. A *plan* is the transaction that one reconcile returns.
 
 use std::fmt;
 use std::sync::Arc;
@@ -92,7 +93,8 @@ impl World {
         }
     }
 
-    /// Reconciles once. Returns the plan, or fetches the answers that it lacks.
+    /// Reconciles once, and returns the plan. If the plan lacks answers of the webhook, fetches them and returns
+    /// `None`.
     pub(crate) fn plan_or_ask(&self, reviews: &mut AccountReviews, work: &Work, entropy: &Entropy) -> Option<Plan> {
         let mut context = ReconcileContext { now: self.now, cluster_ms: self.cluster_ms, entropy: entropy.clone() };
         let plan = work.0.reconcile(&self.make_view(work, reviews), &work.1, &mut context).expect("readable");

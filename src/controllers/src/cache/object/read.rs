@@ -51,7 +51,8 @@ impl Object {
         }
     }
 
-    /// Reads an object that is neither a Pod nor a Node, whose summary is therefore not shared with other readers.
+    /// Reads an object that is neither a Pod nor a Node. Only for those two kinds is the parsed `Summary` shared with
+    /// other parts of the process.
     fn read_unshared(key: &Key, revision: Revision, bytes: &[u8]) -> Result<Self, serde_json::Error> {
         let raw: Raw<'_> = serde_json::from_slice(bytes)?;
         let parts = key.parts();
@@ -180,7 +181,8 @@ fn service_facts(raw: &Raw<'_>, bytes: &[u8]) -> Result<ServiceFacts, serde_json
         is_managed: raw.status.is_some_and(|status| status.get().contains(markers::LOAD_BALANCER_CONDITION)),
     });
 
-    // The summary lacks the annotation of the topology mode. A text search first saves parsing most Services.
+    // The parsed metadata lacks the annotation of the topology mode, so the whole Service has to be parsed for it.
+    // Search the text first, which avoids that for most Services.
     let may_have_mode = std::str::from_utf8(bytes).is_ok_and(|text| text.contains("service.kubernetes.io/topology-"));
     let has_zone_shares = may_have_mode && markers::requests_zone_hints(&serde_json::from_slice(bytes)?);
     Ok(ServiceFacts { selector: map_selector(spec.selector.as_ref()), balancer, has_zone_shares })

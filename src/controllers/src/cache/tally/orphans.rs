@@ -1,5 +1,6 @@
-//! [`Orphans`]: the Pods whose Node does not exist, and since when. If a replica has not seen the deletion of the Node,
-//! the only effect is that it waits longer before it removes these Pods.
+//! [`Orphans`]: the Pods whose Node does not exist, and since when. The leader removes such Pods after a while. A
+//! replica that has not seen the deletion of the Node starts that time when it first finds the Node missing, so it only
+//! removes the Pods later.
 
 use std::collections::HashMap;
 

@@ -2,9 +2,10 @@
 //! since it last asked.
 //!
 //! Only the leader's *uptime*, the time in which it could receive heartbeats, counts towards the timeout of a node. A
-//! copy includes the uptime only up to when the copy was made. So with an old copy, the time in which a node's
-//! heartbeats went to another leader does not count towards that node's timeout. Replicas of two releases exchange
-//! these types as JSON, so fields may only be added.
+//! copy includes the uptime only up to when the copy was made. So a follower that becomes leader with an old copy does
+//! not count the time since then, whose heartbeats it has missed, towards any node's timeout.
+//!
+//! Replicas of two releases exchange these types as JSON, so fields may only be added.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +39,8 @@ pub(crate) struct TableCopy {
     is_whole: bool,
     uptime: Option<Uptime>,
     clusters: BTreeMap<String, ClusterCopy>,
-    /// The name, `alive_ms` and `revision` of each node, by cluster.
+    /// The nodes of each cluster. Each has its name, the time of its last heartbeat, and the last revision of its Node
+    /// object or Lease that the leader has seen.
     nodes: BTreeMap<String, Vec<(String, u64, u64)>>,
 }
 
@@ -98,8 +100,9 @@ impl Heartbeats {
         for (cluster, nodes) in copy.nodes {
             for (node, alive_ms, revision) in nodes {
                 let Ok(record) = table.change_node((cluster.clone(), node), alive_ms) else { continue };
-                // Keep the later time if this replica has seen a newer revision of the node's objects than the leader
-                // had.
+                // Take the leader's time, unless this replica has seen a newer revision of the Node object or its Lease
+                // than the leader had. That revision may have counted as a heartbeat, so keep the later of the two
+                // times then.
                 record.alive_ms = if record.revision > revision { record.alive_ms.max(alive_ms) } else { alive_ms };
                 record.revision = record.revision.max(revision);
             }

@@ -1,4 +1,5 @@
-//! [`ControllerHost`]: the state that the admission chain reads when it runs for a controller.
+//! [`ControllerHost`]: the state that the admission chain reads when it checks a write of a controller's *plan*, the
+//! transaction that one reconcile returns.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::view::{LoadError, View};
 
 pub(super) struct ControllerHost<'a> {
     pub(super) view: &'a View<'a>,
-    /// The quotas that the plan has charged already.
+    /// The ResourceQuotas that earlier writes of the plan have *charged*: their usage includes those writes.
     pub(super) quotas: &'a [Arc<StoredObject>],
 }
 
@@ -59,7 +60,7 @@ impl Host for ControllerHost<'_> {
 
         let mut found = Vec::new();
         for cached in all() {
-            // A quota that this plan has charged is newer than the stored one.
+            // Prefer a quota that this plan has charged, because it is newer than the stored one.
             if let Some(charged) = self.quotas.iter().find(|charged| charged.key == cached.key) {
                 found.push(StoredObject::clone(charged));
             } else if let Some(stored) = self.view.load_if_current(cached).map_err(Stop::Unreadable)? {

@@ -5,8 +5,8 @@
 //! A refused write is taken out of the plan, and the others stay. Writes that depend on each other, and Events that report
 //! them, form a [`Group`], which is admitted or refused as a whole.
 //!
-//! A write that a webhook has not answered yet counts as allowed, so that one run of a reconcile finds many questions. The
-//! runtime discards such a plan, fetches the answers, and runs the reconcile again.
+//! A write that a webhook has not answered yet counts as allowed, so that one run of a reconcile collects the webhook
+//! requests for many writes. The runtime discards such a plan, fetches the answers, and runs the reconcile again.
 
 mod host;
 mod mutations;
@@ -30,7 +30,8 @@ use crate::view::{Allowance, LoadError, View};
 
 /// A refused object is tried again after this time. A change that frees quota wakes its owner earlier.
 const RETRY_SECS: u64 = 30;
-/// The time until a retry if a webhook or a policy has refused the object. No change signals when it would be allowed.
+/// The time until a retry if a webhook or a policy has refused the object. It is short, because no change of an object
+/// signals that they would now allow it.
 const REVIEW_RETRY_SECS: u64 = 5;
 /// The more refused writes a cluster has, the longer each waits for its retry, so that about this many are retried in a
 /// second.
@@ -97,7 +98,7 @@ pub struct Group {
 pub(crate) struct Decisions {
     /// How far each write of the plan has come. The newest writes may lack an entry.
     stages: Vec<Stage>,
-    /// The quotas that the admitted writes have charged.
+    /// The ResourceQuotas to whose usage the admitted writes have added, with that new usage.
     quotas: Vec<Arc<StoredObject>>,
     refusals: Vec<Refusal>,
     pub(crate) refused_writes: usize,
@@ -106,15 +107,15 @@ pub(crate) struct Decisions {
     dropped: Vec<(Key, Revision)>,
     /// How many requests a reviewer has not answered yet.
     unanswered: usize,
-    /// The resources of which a new object has been allowed.
+    /// The resources, such as `pods`, of which this plan has a new object that needs no further answer of a reviewer.
     allowed_resources: BTreeSet<String>,
-    /// The plan has stopped at the first new object of a resource, to see whether that is allowed.
+    /// The plan has stopped at the first new object of a resource, to wait for a reviewer's answer about that object.
     is_starting_slowly: bool,
     /// The webhooks and policies that have changed an object.
     pub(crate) mutators: BTreeSet<String>,
     /// A new object was refused, because a mutation has changed it so that its owner would not recognize it.
     pub(crate) has_estranged_object: bool,
-    /// An object of which a mutation has undone every change that the controller has made.
+    /// The key of an updated object in which a mutation has undone all of the controller's changes.
     pub(crate) overridden: Option<Key>,
 }
 
@@ -173,7 +174,7 @@ impl Plan {
         Ok(Some(refusal))
     }
 
-    /// Creates an object if it is admitted, and reports that in an Event. Returns whether it is.
+    /// Creates an object if it is admitted, and reports the outcome in an Event. Returns whether the object is created.
     ///
     /// Once an object was refused, the plan creates no others in this way: most likely they would be refused too. For the
     /// same reason, webhooks are asked about the first object of a resource before they are asked about the others.
@@ -298,8 +299,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Admits the writes that are in no group. A [`Write::Claim`] is dropped together with the write after it, and a
-    /// [`Write::Free`] together with the write before it.
+    /// Admits the writes that are in no group. The allocation of a Service's address ([`Write::Claim`]) is dropped
+    /// together with the write after it, and its release ([`Write::Free`]) together with the write before it.
     fn admit_single_writes(&mut self, view: &View<'_>, now: Timestamp) -> Result<(), LoadError> {
         let mut claims = Vec::new();
         let mut is_last_stored = true;
@@ -362,8 +363,8 @@ impl Plan {
         self.decisions.stages.push(stage);
     }
 
-    /// Discards a write. The plan still relies on the version that the write would have replaced, because its other
-    /// writes were decided on that version.
+    /// Discards a write. The version that the write would have replaced stays a precondition of the plan, because the
+    /// plan's other writes were decided on that version.
     fn drop_write(&mut self, write: &Write) {
         if let Write::Update(StoredObject { key, revision, .. }) | Write::Delete { key, at: revision } = write {
             self.decisions.dropped.push((key.clone(), *revision));

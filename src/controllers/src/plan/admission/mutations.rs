@@ -78,7 +78,8 @@ pub(super) fn find_estranging_change(
     planned: &Value,
     admitted: &Value,
 ) -> Result<Option<EstrangingChange>, LoadError> {
-    // An object with a fixed name, such as a claim, is found by that name.
+    // Check only the resources with generated names. An owner finds an object with a fixed name, such as a claim, by
+    // that name, whatever a mutation has changed.
     let resource = key.parts().resource;
     if !matches!(resource, "pods" | "replicasets" | "endpointslices") {
         return Ok(None);

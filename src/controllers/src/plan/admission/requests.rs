@@ -51,8 +51,8 @@ pub(super) struct Requests<'a> {
 }
 
 impl Requests<'_> {
-    /// Admits a write: completes its object, and charges its quotas. Updates and deletions are checked only by webhooks
-    /// and policies.
+    /// Runs admission for a write, which completes a new object with its defaults and adds it to the usage of its
+    /// quotas. Updates and deletions are checked only by webhooks and policies.
     pub(super) fn admit(&mut self, write: &mut Write) -> Result<Verdict, LoadError> {
         let is_stored = match write {
             Write::Create { key, value } => self.admit_creation(key, value)?,
@@ -107,7 +107,8 @@ impl Requests<'_> {
         self.conclude(outcome)
     }
 
-    /// Calls `admit` with the stored object and its kind, if the reviewer may want to see any change of it.
+    /// Calls `admit` with the stored object and its kind, if a webhook or a policy may match an update or a deletion of
+    /// that object. Otherwise the write is allowed.
     fn review_stored(
         &mut self,
         key: &Key,
@@ -124,8 +125,8 @@ impl Requests<'_> {
             return old.map_or(Ok(true), |old| admit(self, kind, &old));
         }
 
-        // Kubernetes deletes the objects of a deleted CustomResourceDefinition directly in its storage, without
-        // admission. Their webhook is often gone by then.
+        // Allow the write if it deletes an object of a deleted CustomResourceDefinition. Kubernetes deletes such
+        // objects directly in its storage, without admission, and their webhook is often gone by then.
         let definition = self.view.cluster.definition(parts.group, parts.resource);
         if definition.is_none_or(|definition| self.view.reviews.empties_definition(&definition.key)) {
             return Ok(true);
@@ -138,7 +139,7 @@ impl Requests<'_> {
         let Some(mut old) = self.view.load(key)? else { return Ok(true) };
 
         let kind = wanted.iter().find(|kind| kind.api_version() == old.text(&["apiVersion"])).unwrap_or(any_version);
-        // The schema of a custom kind may have rules for this field, which is not stored.
+        // Add the field `kind`, which is not stored, because the schema of a custom kind may have rules for it.
         field::set(&mut old.value, &["kind"], &*kind.kind);
         admit(self, kind, &old)
     }
@@ -201,7 +202,7 @@ impl Requests<'_> {
         Ok(true)
     }
 
-    /// Admits the removal of an object. If it has finalizers, that is the update which takes the last of them away.
+    /// Admits the removal of an object. If it has finalizers, admission first sees an update that removes them.
     fn admit_removal(&mut self, kind: &Kind, old: &StoredObject) -> Result<bool, LoadError> {
         let mut released = old.value.clone();
         field::remove(&mut released, &FINALIZERS);
@@ -227,7 +228,8 @@ impl Requests<'_> {
     /// none.
     fn admit_updates(&mut self, kind: &Kind, old: &StoredObject, new: &Value) -> Result<Value, LoadError> {
         let StoredObject { key, value: old, .. } = old;
-        // Only the controller of Deployments sends annotations with a status.
+        // A change of annotations needs an update besides that of the status, except for a Deployment. In Kubernetes,
+        // only the Deployment controller sends annotations in a status update.
         let has_annotations =
             kind.plural != "deployments" && field::get(old, &ANNOTATIONS) != field::get(new, &ANNOTATIONS);
         let is_only_status =
@@ -316,8 +318,8 @@ impl Requests<'_> {
     ) -> Result<Vec<StoredObject>, Stop> {
         let view = self.view;
 
-        // Name the subresource explicitly for an update. With `Part::Whole`, the chain would choose it again after the
-        // mutation.
+        // Name the subresource explicitly for an update. With `Part::Whole`, the admission chain would derive it from
+        // the changed fields again, after a webhook or a policy may have changed others.
         let part = match old {
             None => Part::Whole,
             Some(old) if reviews.update(kind, Part::Whole, old, value).subresource == "status" => Part::Status,

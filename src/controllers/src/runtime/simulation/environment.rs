@@ -12,10 +12,11 @@ use super::Random;
 use crate::cache::object::{Object, Phase, Ready};
 use crate::world::World;
 
-/// Pods of the Deployment that has a disruption budget, and how many of them it protects.
+/// The replicas of the Deployment `guarded`, which has a disruption budget, and how many must stay available.
 pub(super) const GUARDED: usize = 4;
 pub(super) const MIN_AVAILABLE: usize = 3;
-/// The nodes of that Deployment, which are drained but never fail: a budget limits only evictions.
+/// The nodes of that Deployment. They are drained but never fail, because a budget protects Pods only from evictions,
+/// and a failed node would break it.
 const DRAINED_NODES: [&str; 3] = ["m0", "m1", "m2"];
 const ENDLESS: &str = "endless";
 const FAILING_NODES: usize = 3;
@@ -75,9 +76,9 @@ pub(super) struct Environment {
     pub(super) web_replicas: usize,
     pub(super) db_replicas: usize,
     pub(super) nodes: BTreeSet<String>,
-    /// Nodes that have failed.
+    /// Nodes that have failed, and so send no heartbeats.
     pub(super) silent: BTreeSet<String>,
-    /// Nodes that an outage of the control plane keeps from reaching it.
+    /// Nodes that cannot reach the control plane because of its outage.
     pub(super) cut_off: BTreeSet<String>,
     /// A counter that makes the names of nodes and images unique.
     serial: usize,
@@ -137,7 +138,8 @@ impl Environment {
         environment
     }
 
-    /// Deletes the Job whose Pod never ends by itself, and creates another. Garbage collection then stops a Pod with a finalizer.
+    /// Deletes the Job whose Pod never ends by itself, and creates another. That makes garbage collection delete a
+    /// running Pod that still has its Job's finalizer.
     fn replace_endless_job(&self, state: &mut World) {
         let job = key("jobs", ENDLESS);
         state.delete(&job);
@@ -149,7 +151,7 @@ impl Environment {
         state.put(&job, json!({"metadata": {"uid": uid, "generation": 1}, "spec": spec}));
     }
 
-    /// Adds a node with a taint that keeps the scheduler from using it, and evicts every Pod that names the node.
+    /// Adds an unschedulable node with a `NoExecute` taint, so that every Pod whose `nodeName` names it is evicted.
     pub(super) fn register_tainted(&mut self, state: &mut World, node: &str) {
         self.register(state, node.to_owned());
         let spec = json!({"unschedulable": true, "taints": [{"key": "dedicated", "effect": "NoExecute"}]});
@@ -201,7 +203,7 @@ impl Environment {
         }
     }
 
-    /// Lets a node fall silent. A node that is silent already returns, or is switched off and replaced.
+    /// Makes a random node fail. If it has failed already, it recovers instead, or is switched off and replaced.
     fn change_node(&mut self, state: &mut World, random: &mut Random) {
         let failing: Vec<&String> = self.nodes.iter().filter(|node| !DRAINED_NODES.contains(&node.as_str())).collect();
         let node = random.one(&failing).expect("a node").clone();
@@ -275,7 +277,7 @@ fn drain(state: &mut World, node: &str, drains: bool) {
     });
 }
 
-/// Binds a Pod to any node that seems to take it.
+/// Binds a Pod to a random node that is ready and not cordoned, or to the only node that the Pod can run on.
 fn bind(state: &mut World, pod: &Object, random: &mut Random) {
     let only_node = pod.pod().and_then(|facts| facts.only_node.as_deref());
     let takes = |node: &&Arc<Object>| match only_node {

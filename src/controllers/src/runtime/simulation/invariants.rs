@@ -1,5 +1,8 @@
-//! The rules of the simulation. [`Invariants`] have to hold after every transaction, and [`at_rest`] checks the state
-//! at the end.
+//! The rules of the simulation of the controllers. [`Invariants`] have to hold after every transaction, and [`at_rest`]
+//! checks the state at the end.
+//!
+//! The simulated cluster has the Deployment `web`, the Deployment `guarded` with a disruption budget, the StatefulSet
+//! `db`, the DaemonSet `log`, the Job `sum`, a CronJob, and a quota of Pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -45,8 +48,8 @@ fn object(state: &World, resource: &str, name: &str) -> Value {
 
 #[derive(Default)]
 pub(super) struct Invariants {
-    /// The most Pods that the Deployment may have. After it is scaled down, the old bound holds until all its sets
-    /// have shrunk to the new one.
+    /// The most Pods that the Deployment `web` may have: its replicas plus its `maxSurge`. After it is scaled down, the
+    /// old limit holds until its ReplicaSets together have shrunk to the new limit.
     web_pods_max: usize,
     /// The uids of all Pods that the Job has ever had.
     job_pods: BTreeSet<String>,
@@ -54,9 +57,11 @@ pub(super) struct Invariants {
     cron_jobs: BTreeMap<Key, String>,
     /// The most Pods with a disruption budget that were ever ready.
     guarded_ready: usize,
-    /// The uids of the Pods that have been on a node that was not ready. Such a node may never report their end.
+    /// The uids of the Pods that have been on a node that was not ready. Such a node may never report that they have
+    /// stopped, so their grace period is not checked.
     unreachable_pods: BTreeSet<String>,
-    /// A webhook may keep the Pods that a ReplicaSet no longer wants. As in Kubernetes, they do not count for the surge.
+    /// Whether a webhook may refuse the deletion of Pods that a ReplicaSet no longer wants. As in Kubernetes, such Pods
+    /// do not count against `maxSurge`.
     pub(super) deletions_may_fail: bool,
 }
 
@@ -163,8 +168,8 @@ impl Invariants {
     }
 }
 
-/// Whether the status has the index of a Pod as completed. As in Kubernetes, that success counts even while admission
-/// makes the Pod keep its finalizer.
+/// Whether an indexed Job's `status` lists the index of this succeeded Pod as completed. As in Kubernetes, the Job has
+/// then counted the Pod, even if admission has refused to remove the Pod's finalizer.
 fn has_completed_index(pod: &Object, status: &Value) -> bool {
     let Some(index) = pod.labels.get("batch.kubernetes.io/job-completion-index") else { return false };
     let parse = |text: &str| text.parse::<usize>().expect("an index");

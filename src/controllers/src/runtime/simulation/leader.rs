@@ -22,7 +22,7 @@ pub(super) struct Leader {
     seen: usize,
     queue: Queue,
     proposals: Vec<(Work, Plan)>,
-    /// The instant that stands for [`START`] in the queue.
+    /// The `Instant` that corresponds to the simulated time [`START`]. The queue measures time in `Instant`s.
     start: Instant,
 }
 
@@ -41,7 +41,7 @@ impl Leader {
         self.cache.pass_time(seconds, nodes);
     }
 
-    /// Receives up to `most` transactions.
+    /// Applies up to `most` further transactions of `log` to the cache, as a watch would.
     pub(super) fn watch(&mut self, state: &World, log: &[Range<usize>], most: usize) {
         for revisions in log[self.seen..].iter().take(most) {
             self.cache.replay(&state.history[revisions.clone()]);
@@ -82,7 +82,7 @@ impl Leader {
         Ok(evicted)
     }
 
-    /// Takes a random proposal. The caller then calls [`Leader::settle`].
+    /// Removes a random plan from the proposed ones. The caller commits it, and then calls [`Leader::settle`].
     pub(super) fn take_proposal(&mut self, random: &mut Random) -> Option<(Work, Plan)> {
         if self.proposals.is_empty() {
             return None;

@@ -1,11 +1,12 @@
 //! A simulation of all controllers in one cluster, in virtual time. A *world* is one simulated cluster with its
-//! history, determined by a seed. A *plan* is the transaction that one reconcile returns.
+//! history, determined by a seed. A *plan* is the transaction that one reconcile returns, and its *compares* are its
+//! preconditions.
 //!
-//! The leader's watch lags, its transactions are committed late and in any order, it is paused, and it is replaced at any
-//! moment. What a former leader has proposed is still committed if its compares hold, although the product would refuse
-//! it. Meanwhile users scale, update, drain and delete, nodes fall silent, and the control plane has [`Outages`].
-//! In some worlds, webhooks refuse and mutate.
-//! [`Invariants`] are checked after every transaction. In the end all faults are healed, and everything has to run.
+//! The leader's watch lags, its transactions are committed late and in any order, it is paused, and it is replaced at
+//! any moment. What a former leader has proposed is still committed if its compares hold, although the real control
+//! plane would refuse it. Meanwhile users scale, update, drain and delete, nodes stop sending heartbeats, and the
+//! control plane has [`Outages`]. In some worlds, webhooks refuse and mutate writes. [`Invariants`] are checked after
+//! every transaction. In the end the world is *healed*: all faults end, and all desired Pods have to run.
 
 mod environment;
 mod invariants;
@@ -57,7 +58,7 @@ impl Random {
 /// Commits a plan. Returns whether it was applied.
 type Commit = fn(&mut World, &Plan) -> bool;
 
-/// The numbers of the events that have happened. A run in which one of them stays zero would prove nothing.
+/// How often each situation has occurred. A run in which one of the counts stays zero would prove nothing.
 #[derive(Debug, Default)]
 struct Counts {
     leaders: u32,
@@ -65,10 +66,10 @@ struct Counts {
     rejected: u32,
     /// Plans of former leaders that were applied.
     late: u32,
-    /// Plans that a quota has cut short.
+    /// Plans in which a ResourceQuota has refused a new object.
     refused: u32,
     outages: u32,
-    /// Pods that were to leave a lost node.
+    /// Pods that a plan has evicted from a failed node, whether or not that plan was applied.
     evicted: u32,
 }
 
@@ -85,7 +86,7 @@ struct Simulation<'a> {
     invariants: Invariants,
     outages: Outages,
     commit: Commit,
-    /// A node that does not exist and always sends heartbeats, for a planted bug.
+    /// A node that does not exist and always sends heartbeats. The test of a planted bug uses it to hide outages.
     phantom: Option<&'static str>,
     /// Whether webhooks come and go until the world is healed.
     has_webhooks: bool,
@@ -156,7 +157,7 @@ impl<'a> Simulation<'a> {
         self.check_rest()
     }
 
-    /// Ends the transaction that the last step has written, if it has, and checks the state after it.
+    /// Logs the writes of the last step as one transaction, if there are any, and checks the invariants after it.
     fn check(&mut self) -> Result<(), Violation> {
         let revisions = self.log.last().map_or(0, |last| last.end)..self.state.history.len();
         if !revisions.is_empty() {
@@ -171,8 +172,8 @@ impl<'a> Simulation<'a> {
         Ok(())
     }
 
-    /// Begins an outage: the control plane runs but no node reaches it, or it is suspended, or it is down and has
-    /// another leader afterwards.
+    /// Begins an outage of the control plane, of one of three kinds: it runs but no node reaches it; it is suspended
+    /// and continues with the same leader; or it is down and has another leader afterwards.
     fn begin_outage(&mut self) {
         let seconds = 1 + self.random.below(300) as u64;
         let runs = self.random.below(2) == 0;
@@ -191,7 +192,8 @@ impl<'a> Simulation<'a> {
 
     fn replace_leader(&mut self) {
         let former = std::mem::replace(&mut self.leader, Leader::new(&self.state, self.log.len()));
-        // Now and then the new leader has just started, and has no copy of the former leader's table of heartbeats.
+        // Give the new leader a copy of the former leader's table of heartbeats. Every fourth leader gets none, like a
+        // replica that has just started.
         if self.counts.leaders % 4 != 3 {
             self.leader.cache.succeed(&former.cache);
         }
@@ -266,7 +268,7 @@ fn run_worlds(seeds: Range<u64>, prepare: fn(Simulation<'_>) -> Simulation<'_>) 
     assert!([leaders, applied, rejected, late, refused, outages, evicted].iter().all(|count| *count > 0), "{counts:?}");
 }
 
-/// No invariant is broken at any revision, and every world comes to rest.
+/// No invariant is broken at any revision, and the controllers of every world finish their work once it is healed.
 #[test]
 fn controllers_keep_their_invariants_under_faults() {
     run_worlds(0..SEEDS, |world| world);
@@ -284,7 +286,7 @@ fn many_more_worlds_hold() {
     run_worlds(SEEDS..MANY_SEEDS, |world| world);
 }
 
-/// A planted bug: transactions are applied whatever their compares say. Several rules catch it.
+/// A planted bug: transactions are applied whatever their compares say. It breaks more than one invariant.
 #[test]
 fn ignored_compares_are_caught() {
     let blindly: Commit = |state, plan| {

@@ -5,7 +5,7 @@ use super::{Commit, Counts, SEEDS, Simulation, outage};
 use crate::view::brake::EXCLUDED;
 use crate::world::World;
 
-/// Pods with a finalizer are deleted without their grace period.
+/// The planted bug: Pods with a finalizer are deleted without their grace period.
 #[test]
 fn a_lost_grace_period_is_caught() {
     let hastily: Commit = |state, plan| {
@@ -23,8 +23,9 @@ fn a_lost_grace_period_is_caught() {
     assert_eq!(violation.map(|violation| violation.rule), Some(GRACE_RULE));
 }
 
-/// The planted bug: the *brake*, which stops evictions when many nodes are silent, notices no outage. It counts none of
-/// the real nodes, and always gets heartbeats from a fake one.
+/// The planted bug: the *brake*, which stops evictions when many nodes send no heartbeats, notices no outage of the
+/// control plane. To cause that, the test labels all real nodes as excluded from the brake's counts, and lets a fake
+/// node send heartbeats all the time.
 #[test]
 fn a_missing_brake_is_caught() {
     const NAME: &str = "evictions without a brake";
@@ -38,7 +39,7 @@ fn a_missing_brake_is_caught() {
         simulation.run().err().filter(|violation| violation.rule == outage::RULE).map(|found| (seed, found.detail))
     };
 
-    // With some seeds, another invariant is violated first.
+    // Try more seeds than usual, because with some seeds another invariant is violated first.
     let (seed, detail) = (0..4 * SEEDS).find_map(run).unwrap_or_else(|| panic!("{NAME} survived"));
     println!("caught    {:<14} {NAME:<50} by seed {seed}: {detail}", "product");
 }

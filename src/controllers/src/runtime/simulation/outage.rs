@@ -1,4 +1,5 @@
-//! [`Outages`]: faults of the control plane itself, and the rule that no Pod is evicted because of them.
+//! [`Outages`]: simulated faults of the control plane itself, and the rule that no Pod is evicted because of them. A
+//! node is *silent* while it sends no heartbeats.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use crate::view::Settings;
 use crate::world::World;
 
 pub(super) const RULE: &str = "no Pod is evicted because of the control plane's own fault";
-/// After an outage the nodes return one after another, within this many seconds.
+/// After an outage the nodes reconnect one after another, within this many seconds.
 const RETURN_SECS: usize = 30;
 
 #[derive(Default)]
@@ -26,7 +27,8 @@ impl Outages {
         self.cut_off.is_empty()
     }
 
-    /// Cuts all nodes off from the control plane for `seconds`, and each for a few more.
+    /// Cuts all nodes off from the control plane for `seconds`, plus a random time of up to `RETURN_SECS` for each
+    /// node.
     pub(super) fn begin(&mut self, seconds: u64, environment: &mut Environment, random: &mut Random) {
         let until = |node: &String| (node.clone(), seconds + random.below(RETURN_SECS) as u64);
         self.cut_off = environment.nodes.iter().map(until).collect();
@@ -63,8 +65,9 @@ impl Outages {
             let pod = state.cluster.get(&World::key("", "pods", "default", &event.regarding.name));
             let node = &pod.and_then(|pod| pod.pod()).expect("a Pod").node;
             let seconds = self.own_fault.get(node.as_str()).copied().unwrap_or_default();
-            // The control plane notices an outage only after half a timeout. If one follows a node's own fault, that
-            // much of it counts as the node's own silence.
+            // Require the node's own fault to have lasted only half of the heartbeat timeout, not all of it. The
+            // control plane needs half a timeout without any heartbeat to recognize an outage. So if an outage directly
+            // follows the node's own fault, that much of the outage can count towards the node's timeout.
             if seconds < Settings::default().node_timeout_secs / 2 {
                 let detail = format!("{} leaves {node}, which has failed for {seconds} s", event.regarding.name);
                 return Err(Violation { rule: RULE, detail });

@@ -1,5 +1,6 @@
-//! Checks the end of a simulation, after all faults have ended. A ReplicaSet that cannot converge, because its Pods are
-//! evicted at once, must be slowed down by growing pauses, and nothing else may be written any more.
+//! Checks the end of a simulation, after all faults have ended. The check adds a ReplicaSet that cannot converge,
+//! because its Pods are evicted at once. That ReplicaSet must be slowed down by growing pauses, and nothing else may be
+//! written any more.
 
 use quilt_values::condition;
 use serde_json::json;
@@ -15,13 +16,13 @@ const PINNED: &str = "pinned";
 const PODS_PER_LEADER: usize = 10;
 const LEADER_SECS: u64 = 40;
 const LEADERS: usize = 2;
-/// More reconciles than these at one moment mean that the controllers never stop.
+/// If more reconciles than these happen without any simulated time passing, the controllers count as never stopping.
 const RECONCILES_MAX: usize = 2_000;
 
 impl Simulation<'_> {
     pub(super) fn check_rest(&mut self) -> Result<(), Violation> {
         self.environment.register_tainted(&mut self.state, PINNED);
-        // This is longer than any retry, back-off or grace period that the faults have left.
+        // Let 150 s pass, which is longer than any retry, back-off or grace period that is left over from the faults.
         for _ in 0..15 {
             self.pass(10);
             self.work_until_idle()?;

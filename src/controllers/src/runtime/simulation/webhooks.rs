@@ -1,4 +1,4 @@
-//! The webhooks that come and go in a simulated cluster.
+//! The random admission webhooks that the simulation of the controllers installs and removes in its cluster.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ const RESOURCES: [&str; 9] = [
     "nodes",
     "poddisruptionbudgets",
 ];
-/// Each request is an operation with its subresource.
+/// The kinds of request that a webhook may refuse, each an operation with its subresource.
 const REQUESTS: [(Operation, &str); 4] =
     [(Operation::Create, ""), (Operation::Update, ""), (Operation::Update, "status"), (Operation::Delete, "")];
 

@@ -1,7 +1,8 @@
 //! [`Sightings`]: when the leader has first seen each node and each `NoExecute` taint.
 //!
-//! A change counts as new at the time at which it is first seen, so a reconcile that is repeated with the same time
-//! gets the same [`NodeNews`].
+//! A reconcile of a node may be run again with the same time, for example after it has waited for a webhook. The second
+//! run has to get the same [`NodeNews`], so a change counts as new in every call with the time at which it was first
+//! seen.
 
 use std::collections::HashMap;
 
@@ -19,18 +20,18 @@ struct Sighting {
     uid: String,
     first_ms: u64,
     removed_ms: Option<u64>,
-    /// When the node was last ready, although it had the taint of a lost node.
+    /// When the node was last seen ready while it still had the `NoExecute` taint for not ready or unreachable nodes.
     ready_ms: Option<u64>,
     /// The `NoExecute` taints by key. Each has the time at which it was first seen with its value.
     taints: HashMap<String, Taint>,
-    /// When the node has lost its last taints, and which these were.
+    /// When the last `NoExecute` taints were removed from the node, and which these were.
     lifted: Option<(u64, Vec<Taint>)>,
 }
 
 /// The changes of a node that one reconcile has to report.
 pub(crate) struct NodeNews {
     pub(crate) is_first: bool,
-    /// The taints that the node had until now, if none is left.
+    /// The `NoExecute` taints that were just removed from the node. It is empty while the node still has such a taint.
     pub(crate) lifted_taints: Vec<Taint>,
 }
 
@@ -77,7 +78,8 @@ impl Sightings {
         self.0.lock().get(node.name())?.taints.get(key)?.since
     }
 
-    /// Returns when the node was last seen ready with the taint of a lost node, because admission had kept that taint.
+    /// Returns when the node was last seen ready while it still had the taint for not ready or unreachable nodes. That
+    /// happens if admission refuses to remove the taint.
     pub(super) fn find_return(&self, node: &Object) -> Option<u64> {
         self.0.lock().get(node.name())?.ready_ms
     }
