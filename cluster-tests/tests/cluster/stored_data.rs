@@ -67,7 +67,8 @@ fn unpack_archive(archive: &Path, dir: &Path) -> Result<()> {
     for id in 1..=3 {
         let data = dir.join(format!("replica-{id}"));
         readdress(&data, &moved)?;
-        // `quiltd dev` issues missing certificates, and writes its own copy of the root key with them.
+        // `quiltd dev` issues missing certificates, and writes its own copy of the root key (the control plane's
+        // encryption key) with them.
         std::fs::copy(data.join("root.key"), dir.join("pki/root.key"))?;
         std::fs::remove_file(data.join("bootstrap.json"))?;
         std::fs::remove_dir_all(data.join("tls"))?;

@@ -1,6 +1,6 @@
 //! Runs the manual's pages about the *rehearsal* of a restore, which starts a second copy of the control plane from
-//! its backups, and about a restore with nothing but the S3 bucket and the root key. The test in `database.rs` calls
-//! `follow` as its last step, on the simulated hosts that it has set up.
+//! its backups, and about a restore with nothing but the S3 bucket and the *root key*, which decrypts the backups. The
+//! test in `database.rs` calls `follow` as its last step, on the simulated hosts that it has set up.
 
 use anyhow::{Result, ensure};
 use cluster_tests::hosts::Hosts;

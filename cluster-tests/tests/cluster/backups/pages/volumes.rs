@@ -160,8 +160,8 @@ curl -fsS "$first" > snapshot; curl -fsS -X DELETE "$first"; curl -fsS -T snapsh
 pub(super) const DESTROY_HOST: &str =
     r#"n=${node#host-}; ip link delete "$node"; kill -KILL "$(< /run/hosts/10.0.0.$n)"; rm /run/hosts/10.0.0.$n"#;
 
-/// Makes the next restore harder: it rotates the root key after the backups, and leaves a lock of the lost node that is
-/// too young for restic to count as stale.
+/// Makes the next restore harder: it rotates the root key (the control plane's encryption key) after the backups, and
+/// leaves a lock of the lost node that is too young for restic to count as stale.
 const LOSE_NODE: &str = r#"
 quiltd operator keys rotate-root --yes
 restic check --read-data --limit-download 1 > /dev/null & checking=$!
