@@ -317,7 +317,8 @@ fn load_or_create_authority(stem: &Path, common_name: &str) -> anyhow::Result<Au
     Ok(authority)
 }
 
-/// Writes a replica's certificates, root key and `bootstrap.json`, unless they are there already.
+/// Writes a replica's certificates, root key (the control plane's encryption key) and `bootstrap.json`, unless they are
+/// there already.
 fn create_data_dir(
     replica: &ReplicaLayout,
     keys: &Keys,

@@ -30,8 +30,8 @@ pub(crate) struct BackupCluster<'a> {
 }
 
 impl BackupCluster<'_> {
-    /// Reads the cluster from a backup file on this host. Without `root_key`, the root key of the running control plane
-    /// is used.
+    /// Reads the cluster from a backup file on this host. `root_key` is a file with the *root key*, which decrypts the
+    /// backup. Without it, the root key of the running control plane is used.
     pub(crate) async fn read_file(&self, file: &Path, root_key: Option<&Path>) -> anyhow::Result<Export> {
         let backup = Backup::open(file)?;
         let key = match root_key {

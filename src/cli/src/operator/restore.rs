@@ -1,6 +1,7 @@
 //! `quiltd backup restore`: makes a replica's data directory from a backup, either in an empty directory or in place.
 //!
-//! The restored control plane begins a new *epoch*: a new Raft group, which replicas of the old one cannot join.
+//! The restored control plane begins a new *epoch*: a new Raft group, which replicas of the old one cannot join. The
+//! *root key* is the control plane's encryption key for Secrets, private keys and backups.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
