@@ -1,6 +1,6 @@
 //! Envelope encryption of sensitive fields, here called *sealing*. Each write encrypts them with a new data key
-//! (AES-256-GCM), and the data key with the `RootKey`, which all replicas have. Log, state, snapshots and backups
-//! only contain the result.
+//! (AES-256-GCM), and the data key with the *root key* (`RootKey`), which all replicas have. Log, state, snapshots and
+//! backups only contain the result.
 //!
 //! Format: a version byte, then nonce and encrypted data key, then nonce and ciphertext. The identity of the object is
 //! the associated data, so that the secrets of one object cannot be moved into another.

@@ -129,8 +129,8 @@ impl Receipt {
 #[derive(Deserialize, Serialize)]
 pub(super) struct Running {
     pub(super) receipt: Receipt,
-    /// The key that encrypts the pieces, itself encrypted with the control plane's root key. When the root key is
-    /// rotated, only this field has to be encrypted again.
+    /// The key that encrypts the pieces, itself encrypted with the *root key*, which all replicas use for sensitive
+    /// data. When the root key is rotated, only this field has to be encrypted again.
     sealed_key: String,
     /// The common prefix in the keys of the pieces: the time by the clock of the replicated state, and a random part.
     staging: String,
