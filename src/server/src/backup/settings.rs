@@ -1,5 +1,5 @@
 //! [`Settings`] is the replicated record with the backup schedule and the credentials of its *target*, an S3 bucket.
-//! The credentials are *sealed*: encrypted with the root key.
+//! The credentials are *sealed*: encrypted with the *root key*, which all replicas use for sensitive data.
 
 use anyhow::{Context, ensure};
 use base64::Engine;

@@ -1,6 +1,6 @@
 //! The operator routes by which a new replica joins the control plane. An administrator creates a *replica token* at
 //! `/api/admin/replica-tokens`. The new replica fetches the CA from `/api/admin/ca`, and presents the token at
-//! `/api/admin/replicas/join` to get its ID, its certificates and the root key.
+//! `/api/admin/replicas/join` to get its ID, its certificates and the *root key*, which encrypts sensitive data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
