@@ -1,5 +1,5 @@
 //! Writes, lists and deletes the backups on a replica's own disk. They are not encrypted, because the state and the
-//! root key are on the same disk anyway.
+//! *root key*, which would encrypt them, are on the same disk anyway.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

@@ -1,9 +1,13 @@
 //! Renews the certificates of a replica, long before they expire. The keys stay the same, so each certificate is replaced
 //! in one step. New connections use the new certificates, and open ones continue.
 //!
-//! Each replica renews its own certificates: the keys of both CAs are in the replicated state, encrypted with the root
-//! key. So a replica whose certificates expired while it was stopped needs no help from its peers. A replica also
-//! renews its certificates when the CAs are replaced, when an operator requests it, and when the wanted names change.
+//! A replica has a *serving* certificate for clients of the API and a *peer* certificate for other replicas, each from
+//! its own certificate authority (CA). The keys of these two CAs are in the replicated state, encrypted with the *root
+//! key*, which every replica has.
+//!
+//! Each replica therefore renews its own certificates, and needs no help from its peers even if they expired while it
+//! was stopped. A replica also renews its certificates when the CAs are replaced, when an operator requests it, and
+//! when the wanted names change.
 //!
 //! *Shared names* are the DNS names and IP addresses that every replica has in its serving certificate. They are
 //! *noted* (listed in a file), so that they can be told apart from the replica's *own* names, which are never removed.
