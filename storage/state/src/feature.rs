@@ -37,8 +37,9 @@ pub enum Feature {
     StrictRules,
     /// The user of a transaction also names the program and its run. Earlier releases would show them as a part of the name.
     Commands,
-    /// Claims are backed up, restored and cloned. Earlier releases would give a clone an empty directory, and would not seal
-    /// the secret of the backups with a new root key.
+    /// Claims are backed up, restored and cloned. Earlier releases would give a clone an empty directory. They would
+    /// also not encrypt the secret of the backups again when the root key (the control plane's encryption key) is
+    /// replaced.
     VolumeBackups,
     /// A cluster has its own range for Services. Earlier releases would lack the address of its API in their certificates.
     ServiceRanges,

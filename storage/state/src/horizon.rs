@@ -28,8 +28,8 @@ pub struct Horizon {
     /// left `dropped`, so only a reader at an earlier revision can mistake it for an existing cluster. The value
     /// differs between replicas, since each begins with the revision at which it opens its state.
     pub forgotten_upto: Revision,
-    /// Replicas that have registered a session, as each does when it starts, since the control plane was created or
-    /// last restored from a backup.
+    /// Replicas that have registered a session since the control plane was created or last restored from a backup. A
+    /// *session* is one process lifetime of a replica, which registers it in the log when it starts.
     pub replicas: Arc<BTreeSet<u64>>,
 }
 
