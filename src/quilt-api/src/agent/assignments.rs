@@ -44,9 +44,9 @@ pub(super) struct Assignments {
     /// The keys of everything that the list depends on besides the Pods of the node, including objects that do not
     /// exist.
     pub(super) dependencies: Arc<[Key]>,
-    /// The first entries of `dependencies` are the owners of the Pods. This has a hash of each such owner.
+    /// The first entries of `dependencies` are the keys of the Pods' owners. This field has a hash of each such owner.
     pub(super) owners: Arc<[u64]>,
-    /// Deleted Pods that are not in the list. They are removed once the agent has received it.
+    /// Terminating Pods that the list omits. They are removed from the store when the agent gets the list.
     pub(super) ended: Vec<StoredObject>,
 }
 
@@ -114,7 +114,7 @@ pub(super) fn find(
     Ok(bound_pods(&view, node, pods)?.0.pop())
 }
 
-/// Returns the key and the uid of the Workload that is the only owner of a Pod.
+/// If a Workload is the only owner of `pod`, returns the key and the uid of that Workload.
 pub(super) fn sole_workload(pod: &StoredObject) -> Option<(Key, String)> {
     let is_alone = field::items(&pod.value, &["metadata", "ownerReferences"]).len() == 1;
     let owner = pod.controller().filter(|owner| is_alone && has_kind(*owner, WORKLOADS))?;
@@ -259,8 +259,8 @@ fn to_source(resource: ResourceKind, object: StoredObject) -> Source {
     Source::Projected { api_version: resource.api_version.into(), kind: resource.kind.into(), object }
 }
 
-/// Renders an owner, if it exists. Also returns its fingerprint: a hash of all that it contributes to the entity tag of a
-/// list.
+/// Renders an owner, if it exists. Also returns its *fingerprint*: a hash of everything that the owner contributes to
+/// the entity tag of a node's list.
 fn render_owner(resource: ResourceKind, owner: Option<StoredObject>) -> (Option<RenderedWorkload>, u64) {
     let mut hasher = DefaultHasher::new();
     let Some(owner) = owner else { return (None, hasher.finish()) };

@@ -1,5 +1,5 @@
-//! Lets a node's long poll for its Pods wait for a change. Only changes of those Pods, and of the objects that they
-//! depend on, wake the request.
+//! Lets a node's *long poll* for its list of Pods, a GET whose response is held back, wait for a change. Only changes
+//! of those Pods, and of the objects that they depend on, wake the request.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -70,8 +70,8 @@ pub(super) fn batches(watch: EventStream) -> Batches {
     unfold(watch, |mut watch| async move { Some((watch.next().await.ok().map(|batch| batch.events), watch)) }).boxed()
 }
 
-/// Like [`batches`], for the record of the cluster itself. Its batches are empty, and it yields `None` when the cluster
-/// is deleted.
+/// Like [`batches`], for the stored record that describes the cluster itself. The stream's batches are empty, and it
+/// yields `None` when the cluster is deleted.
 pub(super) fn watch_entry(replica: &Replica, cluster: &str, from: Revision) -> Option<Batches> {
     let changes = batches(replica.watch(KeyPrefix::exact(&tenant_range("clusters", "", cluster)?), from));
     Some(changes.map(|events| events?.iter().all(|event| event.record.is_some()).then(Vec::new)).boxed())
@@ -130,9 +130,9 @@ mod tests {
 
     use super::*;
 
-    /// Changes that need action by the agent wake it at once: changes of Pods, of the objects they refer to and of the
-    /// spec of a Pod's owner, and the deletion of its Node. A changed Pod status wakes it later, and the status of an
-    /// owner never does.
+    /// Changes that need action by the agent wake its poll at once: changes of Pods, of the objects they refer to and
+    /// of the spec of a Pod's owner, and the deletion of the agent's Node. A changed Pod status wakes the poll later,
+    /// and the status of an owner never does.
     #[test]
     fn changes_are_classified_by_impact() {
         let record = |value: &Value| Some(Arc::new(Record { value: value.to_string().into(), ..Record::default() }));

@@ -44,7 +44,7 @@ pub(super) struct FoundVolume {
 }
 
 impl PodCall<'_> {
-    /// Checks the credential, which must happen before the body is checked.
+    /// Checks the agent's credential. Call this before checking the request body.
     pub(super) async fn authenticate(self) -> Result<(), Problem> {
         self.call.check(|view| self.call.agent(view, self.cluster, self.node).map(drop)).await?;
         self.call.build_index(&self.agents.bound, self.cluster, self.node).await
@@ -105,8 +105,8 @@ impl FoundVolume {
     }
 }
 
-/// Sets the capacity of a claim to the size of its volume, unless the volume has grown again since the node expanded
-/// it.
+/// Sets the capacity of a claim to the size of its PersistentVolume, unless that size has been raised again since the
+/// node expanded the volume.
 pub(crate) async fn record_expansion(request: PodCall<'_>, body: &Map<String, Value>) -> Result<Reply, Problem> {
     request.authenticate().await?;
     let VolumeSize { volume, bytes } = fields::read(body)?;

@@ -19,7 +19,8 @@ use crate::resources::node_report::labels::is_own_label;
 use crate::response::refuse::clip;
 use crate::response::reply::Reply;
 
-/// The annotation of a Node that some attachers and drivers read instead of the CSINode.
+/// The annotation of a Node that has the node id for each driver. Some attachers and drivers read it instead of the
+/// CSINode.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 const NODE_ID_BYTES_MAX: usize = 256;
 const TOPOLOGY_KEYS_MAX: usize = 32;

@@ -34,7 +34,8 @@ use crate::response::reply::Reply;
 
 const PROBLEM_CHARACTERS_MAX: usize = 1_024;
 
-/// Whether a heartbeat repeats the last one of its node. If so, the leader has counted it, and nothing is left to do.
+/// Whether a heartbeat repeats the last one of its node. If so, this function has told the leader that the node is
+/// alive, and nothing is left to do.
 pub(crate) async fn repeats(
     agents: &AgentState,
     call: &Call<'_>,
@@ -55,8 +56,8 @@ fn read_ca_digest(headers: &HeaderMap) -> Option<&str> {
     Digest::from_hex(text).map(|_| text)
 }
 
-/// Returns the agent's report on the last request that it should restart. Only agents that support such requests send
-/// this header.
+/// Reads the header in which an agent that was asked to restart reports on the last such request. Only agents that
+/// support restart requests send it.
 fn read_restart(headers: &HeaderMap) -> Option<Value> {
     let text = headers.get(restart::HEADER)?.to_str().ok()?;
     Some(text.get(..restart::HEADER_BYTES_MAX).unwrap_or(text).into())
@@ -139,8 +140,8 @@ pub(crate) async fn heartbeat(
         if refused.is_some() { Ok(plan) } else { call.record_reply(plan, |_| Reply::success()) }
     };
 
-    // If nothing changes, `write` confirms that on a linearizable view, so that every replica refuses a revoked token
-    // at once. Linearizable reads are batched, which keeps this cheap.
+    // If the Node needs no change, `write` confirms that result, and with it the node's token, on a linearizable view.
+    // So every replica refuses a revoked token at once. Linearizable reads are batched, which keeps this cheap.
     let written = call.write(plan).await?;
     let (name, refused, events) = written.answer;
 
@@ -159,8 +160,8 @@ pub(crate) async fn heartbeat(
         sent?;
     }
 
-    // A label that nodes may not give themselves is refused only now, after the heartbeat has counted. Otherwise the
-    // node would look dead, and its Pods would be evicted.
+    // A label that nodes may not give themselves is refused only now, after the leader has been told of the heartbeat.
+    // Otherwise the node would look dead, and its Pods would be evicted.
     match refused {
         Some(label) => Err(refuse_label(label, "the rest of the heartbeat was accepted")),
         None => Ok(Reply::success()),

@@ -2,6 +2,9 @@
 //!
 //! A batch has the nodes of all tenants, so it is sent by a task of its own, and its cost does not count against the
 //! limits of any one request.
+//!
+//! A heartbeat is *unchanged* if it equals the previous one of its node. Any other is *handled in full* before it gets
+//! here: the node's token is checked, and the Node object is updated. The two kinds are sent in separate batches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +25,8 @@ use crate::response::refuse;
 /// How long a batch of fully handled heartbeats stays open. It is short, because other clients may be waiting for what
 /// these heartbeats change.
 const OPEN_FOR: Duration = Duration::from_millis(25);
-/// How long a batch of unchanged heartbeats stays open. Nothing depends on them soon, and each batch asks the leader
-/// and a quorum, which costs far more than one more heartbeat in it.
+/// How long a batch of unchanged heartbeats stays open. It is longer, because no client waits for their effect, and
+/// because each batch costs a request to the leader and a linearizable read, far more than one more heartbeat in it.
 const UNCHANGED_OPEN_FOR: Duration = Duration::from_millis(250);
 /// The maximum number of heartbeats in one batch.
 const BATCH_MAX: usize = 10_000;
@@ -120,7 +123,7 @@ fn start_batch(open: &OpenBatch, open_for: Duration, replica: Replica, deadline:
     (beats, sent.boxed().shared())
 }
 
-/// Reports the living nodes of a batch to the leader. The tokens of unchanged heartbeats have not been checked yet. So
+/// Tells the leader which nodes of a batch are alive. The tokens of unchanged heartbeats have not been checked yet. So
 /// one linearizable read first confirms all of these heartbeats, which makes every replica refuse a revoked token at
 /// once.
 async fn report(

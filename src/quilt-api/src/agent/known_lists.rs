@@ -1,5 +1,5 @@
-//! [`KnownLists`]: recognises, without parsing any object, that a node's agent polls for a list of its Pods
-//! (*placements*) that it has already.
+//! [`KnownLists`]: when a node's agent polls for the list of its Pods (*placements*), recognises without parsing any
+//! object that the agent has the current list already.
 //!
 //! A list depends on the Pods of its node and on the records that they refer to. While all of these are at the same
 //! revisions, the list is the same. But the owner of a Pod, such as a ReplicaSet, gets a new revision whenever one of
@@ -34,7 +34,8 @@ struct KnownList {
     is_pod_agent: bool,
     pods: PodsVersion,
     dependencies: Arc<[Key]>,
-    /// The first entries of `dependencies` are owners. This has a hash of what each contributes to the tag.
+    /// The first entries of `dependencies` are the keys of the Pods' owners. This field has a hash of what each owner
+    /// contributes to the tag.
     owners: Arc<[u64]>,
     /// The revision of each of `dependencies`, as of `checked`.
     revisions: Arc<[Option<Revision>]>,
@@ -63,11 +64,11 @@ impl KnownList {
 }
 
 impl KnownLists {
-    /// Returns the list of `node` for `view`, or for a newer view. If the client has it already, it may lack its
-    /// document.
+    /// Returns the list of `node` for `view`, or for a newer view. If the agent has that list already, the JSON text in
+    /// the result (`document`) may be empty.
     ///
-    /// Lists are built on other threads. Thousands are needed at once when the nodes of a failed replica switch to this
-    /// one, or when a ConfigMap that all nodes use changes, and heartbeats must not wait behind them.
+    /// Lists are built on worker threads, so that heartbeats do not wait behind them. Thousands of lists are needed at
+    /// once when the nodes of a failed replica switch to this one, or when a ConfigMap that all nodes use changes.
     pub(super) async fn list(
         self: &Arc<Self>,
         call: &Call<'_>,

@@ -1,6 +1,6 @@
-//! [`Listing`]: the revisions of the Pods of a node, and of the objects that they refer to. It has no contents: the
-//! agent fetches the objects whose revision has changed. To build one, only objects that have changed since the last
-//! one are parsed.
+//! [`Listing`]: the revisions of the Pods of a node, and of the objects that they refer to. It does not contain the
+//! objects: the agent fetches those whose revision has changed. To build a listing, only objects that have changed
+//! since the node's previous listing are parsed.
 //!
 //! Agents refer to a Pod by its *placement id*, which is the Pod's uid or, for a Pod of a Quilt Workload, the value of
 //! an annotation. A Pod that replaces another one keeps that value, so several Pods can have the same placement id.
@@ -151,7 +151,7 @@ impl Listing {
         tag.finish()
     }
 
-    /// Renders the changes since `known`, or everything if there is no such listing.
+    /// Renders the changes since the listing `known`, which the agent has. Without `known`, renders the whole listing.
     pub(super) fn document(&self, known: Option<&Self>) -> ObjectRevisions {
         let changed = self.objects.iter().filter(|(key, now)| known.is_none_or(|it| it.objects.get(*key) != Some(now)));
         let removed =

@@ -27,8 +27,8 @@ use super::tokens::needs_tokens;
 use crate::response::refuse;
 use crate::response::reply::Document;
 
-/// The maximum size of the materials of all Pods of a list, except the small ones. Together with the small ones, it
-/// stays below the 64 MiB that an agent of release 0.3.0 reads of a response at most.
+/// The maximum total size of the materials in a list, not counting Pods with small materials (see below). With those,
+/// the total stays below 64 MiB, which is the most that an agent of release 0.3.0 reads of a response.
 const LIST_BYTES_MAX: usize = 44 << 20;
 /// Pods with materials up to this size count against a separate limit, [`SMALL_SHARE_BYTES`], which large Pods cannot
 /// use up.

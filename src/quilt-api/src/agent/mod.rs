@@ -1,7 +1,7 @@
-//! `/api/agent/clusters/{c}/nodes/...`: routes for *agents*, the programs that run Pods on a node. They require a join
-//! token or a node token. Every invalid credential gets the same 401, so that agents cannot find out which clusters and
-//! nodes exist. A *placement* is a Pod that is assigned to a node, and a *long poll* is a GET whose response waits for
-//! a change.
+//! `/api/agent/clusters/{c}/nodes/...`: routes for *agents*, the programs that run Pods on a node. An agent registers
+//! its node with a *join token*, and gets a *node token* for all other routes. Every invalid credential gets the same
+//! 401, so that agents cannot find out which clusters and nodes exist. A *placement* is a Pod that is assigned to a
+//! node, and a *long poll* is a GET whose response waits for a change.
 //!
 //! | job | routes | what they use |
 //! | --- | --- | --- |

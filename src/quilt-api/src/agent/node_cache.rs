@@ -1,5 +1,5 @@
 //! [`NodeCache`]: a map with an entry for each node that uses this replica. A node that was deleted, or has moved to
-//! another replica, stops asking, and its entry expires.
+//! another replica, sends no more requests here, and its entry expires.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 
 use super::NODES_MAX;
 
-/// An entry is forgotten if it is not used for a whole such period. Heartbeats and polls come more often.
+/// An entry is forgotten if it is not used for a whole period of this length. A live node sends its heartbeats and
+/// polls more often than that, so its entry stays.
 const PERIOD: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]

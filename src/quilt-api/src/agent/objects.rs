@@ -43,7 +43,7 @@ async fn read_listing(
     Ok((key, view, listing))
 }
 
-/// Handles the long poll for revisions.
+/// Handles `GET .../revisions`. If the agent has the current listing, waits up to `wait_secs` for it to change.
 pub(crate) async fn list_revisions(
     agents: &AgentState,
     call: &Call<'_>,
@@ -52,12 +52,12 @@ pub(crate) async fn list_revisions(
     wait_secs: u64,
 ) -> Result<Reply, Problem> {
     let until = Instant::now() + Duration::from_secs(wait_secs);
-    // The view is dropped here, because a waiting poll must not keep one.
+    // The view, a snapshot of the store, is dropped here, because a request must not keep a snapshot while it waits.
     let (key, mut from, mut listing) = Box::pin(read_listing(agents, call, cluster, node))
         .await
         .map(|(key, view, listing)| (key, view.revision(), listing))?;
 
-    // The listing that the agent has, if this replica knows it, is the base of a delta.
+    // If this replica knows the listing that the agent has, the response contains only the changes since that listing.
     let candidates = [Some(Arc::clone(&listing)), agents.listings.sent.get(&key)];
     let known = candidates.into_iter().flatten().find(|listing| is_known(call.headers, &listing.tag));
 

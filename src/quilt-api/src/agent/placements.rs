@@ -70,7 +70,8 @@ pub(crate) async fn list(
     })
 }
 
-/// Removes deleted Pods of an agent that does not report their end: it stops them when it receives a list without them.
+/// Removes terminating Pods from the store for an agent that does not report when a Pod has stopped. Such an agent
+/// stops a Pod when it receives a list without that Pod.
 async fn remove_ended_pods(call: &Call<'_>, cluster: &str, list: &Assignments) {
     // If this fails, they are removed with the next poll, or after their grace period.
     let brief = Call { deadline: call.deadline.min(Instant::now() + REMOVAL_TIMEOUT), idempotency: None, ..*call };

@@ -1,9 +1,11 @@
-//! `POST .../register`: registers a node with a join token.
+//! `POST .../register`: registers a node with a *join token*, a credential that is valid for a limited number of
+//! registrations. The node gets a *node token* for its later requests.
 //!
-//! One transaction uses up the token, reserves the name and the lowest free subnet, and creates the Node object and its
-//! node token. If a concurrent request changes any of them first, it is planned again. So a token for k uses registers
-//! exactly k nodes, whatever the concurrency, and a failed registration uses up nothing. Nodes that register at the
-//! same time share a transaction, which [`super::registration_batcher`] collects.
+//! One transaction takes one use from the join token, reserves the node's name and the lowest free subnet, and creates
+//! the Node object and its node token. If a concurrent request changes any of them first, the transaction is *planned*
+//! (built from the stored state) again. So a token for k uses registers exactly k nodes, whatever the concurrency, and
+//! a failed registration uses up nothing. Nodes that register at the same time share a transaction, which
+//! [`super::registration_batcher`] collects.
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
 //! [`Registrations`]: registers nodes that join a cluster at the same time in one transaction.
 //!
-//! All registrations change the same records: the remaining uses of the join token, and the lowest free subnet. One by
-//! one, each would wait for the log entry of the one before it. The transaction is a shared future, and any of the
-//! waiting requests can drive it. So it goes on if the client whose request has started it disconnects.
+//! All registrations change the same records: the remaining uses of the token with which the nodes join, and the lowest
+//! free subnet. If they were committed one by one, each would have to wait for the Raft log entry of the one before it.
+//! So they are collected in a *batch*. Its transaction is a shared future, which any of the waiting requests can drive,
+//! so it goes on if the client whose request has started it disconnects.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use tokio::time::Instant;
 use super::register::Registration;
 use crate::response::refuse;
 
-/// After a transaction, the next one waits this many times as long as the first took, and collects registrations
+/// After a transaction, the next one waits this many times as long as the previous one took, and collects registrations
 /// meanwhile. Each replica builds its own transactions, and those for one cluster conflict with each other. Without the
 /// pause, the leader's transactions, which commit fastest, would always win against those of the other replicas.
 const PAUSE_FACTOR: u32 = 4;
@@ -38,7 +39,7 @@ const BYTES_MAX: usize = TXN_BYTES_MAX / 4;
 type Replies = Arc<[Option<Registered>]>;
 /// The result of a batch, and how long the last attempt of its transaction took.
 type Committed = Shared<BoxFuture<'static, (Result<Replies, Problem>, Duration)>>;
-/// The registrations that a batch has collected. `None` once its transaction is being planned.
+/// The registrations that a batch has collected. `None` once its transaction is being built, when it takes no more.
 type Waiting = Arc<Mutex<Option<Vec<Arc<Registration>>>>>;
 
 /// Registrations that share a transaction.
@@ -92,14 +93,14 @@ impl Registrations {
     fn start_batch(&self, cluster: &str, first: &Arc<Registration>, previous: Option<Committed>) -> Batch {
         let waiting: Waiting = Arc::new(Mutex::new(Some(vec![Arc::clone(first)])));
         let own = Arc::clone(&waiting);
-        // The map holds this future, so the future holds only a weak reference to the map.
+        // The map `newest` will own this future. To avoid a cycle, the future has only a weak reference to the map.
         let newest = Arc::downgrade(&self.newest);
         let subnets = Arc::clone(&self.subnets);
         let cluster = cluster.to_owned();
 
         let committed = async move {
             if let Some(previous) = previous {
-                // An error of the previous batch is returned by its own requests.
+                // Ignore an error of the previous batch: the requests in that batch return it.
                 let (_, took) = previous.await;
                 tokio::time::sleep(took.saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX)).await;
             }
@@ -157,7 +158,7 @@ async fn commit(
     (written.map(|written| written.answer.into()), begun.elapsed())
 }
 
-/// Plans each registration on a view that has the writes of the registrations before it.
+/// Builds the transaction of a batch. Each registration sees the state with the writes of the registrations before it.
 fn plan(
     subnets: &Indexes<Subnets>,
     cluster: &str,

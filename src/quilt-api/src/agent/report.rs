@@ -18,7 +18,7 @@ use crate::resources::view::placement::{Report, parse_state};
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
 
-/// The maximum length of the message and of the container id.
+/// The maximum length of a report's `message`, and of its `container_id`.
 const TEXT_BYTES_MAX: usize = 32 << 10;
 
 pub(crate) async fn report(
@@ -64,7 +64,8 @@ pub(crate) async fn report(
 
             let ends = terminating && report.state.is_end();
             if ends && !pod.has_finalizers() {
-                // Only the Pod is deleted. Its workload has a replacement already, or no longer needs one.
+                // Delete the Pod without writing its status. Its workload has a replacement for it already, or no
+                // longer needs one.
                 let plan = target(&agent, &pod).delete(view, &DeleteOptions::ended(pod.uid()))?;
                 return call.record_reply(plan.map(|()| AfterEnd::Nothing), |_| Reply::success());
             }

@@ -1,8 +1,9 @@
 //! [`UnchangedHeartbeats`]: recognises heartbeats that change nothing, without parsing any object.
 //!
-//! What a heartbeat changes depends on its body and on three records: the cluster, the node token and the Node. Suppose
-//! that an earlier heartbeat with the same body has changed nothing, and the records still have the same revisions.
-//! Then this one changes nothing either, and its token is still valid.
+//! What a heartbeat changes depends on its body and on three stored records: that of the cluster, that of the *node
+//! token* (the credential of the node's agent), and the Node. Suppose that an earlier heartbeat with the same body has
+//! changed nothing, and the records still have the same revisions. Then the new heartbeat changes nothing either, and
+//! its token is still valid.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hash, Hasher};
@@ -56,7 +57,8 @@ pub(crate) struct UnchangedHeartbeats {
 }
 
 impl UnchangedHeartbeats {
-    /// Whether the token of this request was valid for the node when a heartbeat was last handled in full.
+    /// Whether the token of this request was valid for the node when it was last checked against the store for a
+    /// heartbeat.
     pub(crate) fn knows(&self, headers: &HeaderMap, cluster: &str, node_id: &str) -> bool {
         self.find_by_token(headers, cluster, node_id).is_some()
     }
@@ -110,8 +112,8 @@ impl UnchangedHeartbeats {
     }
 
     /// Hashes what a heartbeat reports: everything but `usage` and `metrics`, which are not stored. `None` if `usage`
-    /// is not valid. The hash is randomly keyed, so nodes cannot predict collisions, and a collision would only hide a
-    /// node's own change.
+    /// is not valid. The hash is randomly keyed, so nodes cannot predict collisions. A collision would only make the
+    /// replica ignore a change that the same node has reported.
     fn hash(&self, headers: &HeaderMap, body: &Map<String, Value>) -> Option<u64> {
         let mut hasher = self.hasher.build_hasher();
         headers.get(CA_HEADER).map(HeaderValue::as_bytes).hash(&mut hasher);
@@ -138,7 +140,7 @@ mod tests {
 
     use super::*;
 
-    /// Only `usage` and `metrics` make no difference, and `usage` only as long as it is valid.
+    /// Of all fields, only `usage` and `metrics` do not affect the hash. An invalid `usage` gives no hash at all.
     #[test]
     fn heartbeats_are_compared_without_their_usage() {
         let heartbeats = UnchangedHeartbeats::default();

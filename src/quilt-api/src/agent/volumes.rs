@@ -52,7 +52,8 @@ fn creation_revision(view: &View, object: &StoredObject) -> Result<Option<u64>, 
     Ok(view.get(&object.key)?.map(|record| record.create_revision))
 }
 
-/// Writes the agent's mark to the volume, if the directory exists already or may be created.
+/// Stores the mark that the agent has chosen in the PersistentVolume, if the directory exists already or may be
+/// created.
 pub(crate) async fn record_creation(
     call: &Call<'_>,
     cluster: &str,
@@ -74,7 +75,8 @@ pub(crate) async fn record_creation(
             check_original(view, &volume, source)?;
         }
 
-        // Only a volume that was provisioned for its claim may begin empty: any other volume refers to existing data.
+        // Only a volume that was provisioned for its claim may get a new, empty directory: any other volume refers to
+        // existing data.
         //
         // The volume must also be newer than its Node. A Node can be deleted and created again under the same name on
         // another machine, so an older volume may have its directory on the earlier machine. A missing mark does not
@@ -149,7 +151,8 @@ pub(crate) async fn begin_deletion(call: &Call<'_>, cluster: &str, node: &str, n
     Ok(Reply::ok(&written.await?.answer))
 }
 
-/// Fails unless the data of a volume is to be deleted. Returns the precondition that its former claim has not changed.
+/// Fails unless the data of a volume is to be deleted. Returns a precondition for the transaction: that the claim to
+/// which the volume was bound is unchanged, or still absent.
 fn check_released(view: &View, volume: &StoredObject, epoch: u64) -> Result<Compare, Problem> {
     if awaits_review(&volume.value, creation_revision(view, volume)?.unwrap_or_default(), epoch) {
         return Err(refuse_volume(volume.name(), "keeps its data: its deletion is older than the last restore"));

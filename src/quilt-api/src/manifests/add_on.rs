@@ -1,7 +1,8 @@
-//! [`AddOn`]: a manifest that a replica applies to the built-in cluster `default`. Each replica has its own copy of the
-//! manifest's file. Applying a version a second time would undo the changes that were made to its objects since. So the
-//! same transaction records the manifest's version, and that version is not applied again after a restart, or by a
-//! replica with an older copy of the file.
+//! [`AddOn`]: a *manifest* (a file of Kubernetes objects) that a replica applies to the built-in cluster `default`.
+//!
+//! Each replica has its own copy of the file. Applying a version a second time would undo the changes that were made to
+//! its objects since. So the transaction that applies a manifest also records its version, and that version is not
+//! applied again after a restart, or by a replica with an older copy of the file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,8 +60,8 @@ struct Versions {
 }
 
 impl Versions {
-    /// Notes the version that a replica has. Returns whether that version has to be applied, or `None` if it is the one
-    /// that was last noted for the replica and the file was not edited.
+    /// Records the version that a replica has, and returns whether that version has to be applied. Returns `None` if
+    /// there is nothing to record: the replica had the same version before, and its file was not edited.
     fn note(&mut self, replica: u64, version: &str, is_edited: bool) -> Option<bool> {
         let previous = self.replicas.insert(replica, version.to_owned());
         if previous.is_some_and(|own| own == version) && !is_edited {
@@ -81,7 +82,8 @@ impl AddOn {
     /// Applies the add-on. Returns the warnings, or `None` if this version was applied before.
     ///
     /// # Errors
-    /// An object is wrong, or the control plane is unavailable. Nothing is applied in part.
+    /// An object of the manifest is refused, or the control plane is unavailable. The manifest is never applied in
+    /// part.
     pub async fn apply(self, api: &Arc<Api>) -> Result<Option<Vec<String>>, Problem> {
         let own = Arc::clone(api);
         let run = async move { Box::pin(self.commit(&own)).await };

@@ -1,6 +1,6 @@
-//! Applies a manifest in one transaction, or shows what that would do. The *plan* of an apply is that transaction, and
-//! its *report* lists the changes, warnings and errors. The report can be read for a day, also if the apply failed or
-//! was a dry run.
+//! Applies a *manifest* (a text with Kubernetes objects) in one transaction, or shows what that would do. The *plan* of
+//! an apply is that transaction, and its *report* lists the changes, warnings and errors. The report is stored and can
+//! be read for a day, also if the apply failed or was a dry run.
 
 use std::time::Duration;
 

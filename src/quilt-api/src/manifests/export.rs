@@ -50,7 +50,7 @@ const ALLOCATED: [(&str, &[&str]); 13] = [
     ("Service", &["spec", "healthCheckNodePort"]),
 ];
 
-/// The fields that mean nothing in another cluster, regardless of who has set them.
+/// The fields that would mean nothing in another cluster. They are removed regardless of who has set them.
 const LOCAL: [(&str, &[&str]); 5] = [
     ("Namespace", &["metadata", "labels", "kubernetes.io/metadata.name"]),
     ("Namespace", &["spec", "finalizers"]),
@@ -83,7 +83,8 @@ pub(super) fn is_left_out(key: &Key, object: &Value, portable: &Value) -> bool {
         }
         ("", "services") if (parts.namespace, parts.name) == API_SERVICE => true,
         // An object that has an owner, and was not applied from a manifest, is left out. A Kubernetes operator has
-        // created it and copied the application's label from the owner, and will do so in another cluster too.
+        // created it and copied the application's label from the owner. That operator will create it in another cluster
+        // too.
         _ => {
             !field::items(object, &["metadata", "ownerReferences"]).is_empty()
                 && !stored::is_applied(object)

@@ -1,4 +1,4 @@
-//! Finds the objects that pruning must spare.
+//! Finds the objects that pruning must not delete.
 //!
 //! An *application* is the named set of objects that were applied from one manifest. Pruning deletes its *surplus*
 //! objects, which its manifest no longer has. A surplus object is *held*, and stays, if its deletion would cascade to
@@ -24,7 +24,7 @@ use serde::de::IgnoredAny;
 use super::issue::{Issue, Subject};
 use super::stored::{self, Kinds};
 
-/// An object of the cluster, reduced to what decides whether a deletion takes it along.
+/// An object of the cluster, reduced to the fields that decide whether the deletion of another object cascades to it.
 #[derive(Debug, Default)]
 pub(super) struct Member {
     /// Empty if the object does not exist yet.
@@ -37,10 +37,10 @@ pub(super) struct Member {
 /// Where an object comes from, which decides whether it may be deleted as a side effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Worth {
-    /// The control plane creates the object by itself, so it holds nothing.
+    /// The control plane creates the object by itself, so the object never holds a surplus object.
     Automatic,
-    /// The object is from no manifest. It may be deleted with its owners, but holds its Namespace and its
-    /// CustomResourceDefinition.
+    /// The object is from no manifest. It may be deleted together with its owners. Otherwise it holds its Namespace and
+    /// its CustomResourceDefinition.
     #[default]
     Foreign,
     /// A manifest has the object. It is deleted only if it is pruned itself.
@@ -114,8 +114,8 @@ pub(super) fn members(api: &Api, view: &View, cluster: &str) -> Result<BTreeMap<
     Ok(members)
 }
 
-/// Returns the objects of `surplus` that must stay, each with one object that its deletion would take along. Iterates
-/// to a fixed point.
+/// Returns the objects of `surplus` that are held, each with one of the objects that hold it. Iterates to a fixed
+/// point.
 pub(super) fn held<'a>(
     members: &'a BTreeMap<Key, Member>,
     mut surplus: BTreeSet<&'a Key>,

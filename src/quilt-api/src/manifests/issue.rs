@@ -1,8 +1,8 @@
 //! [`Issue`]: a warning or an error about one object of a manifest, and [`Subject`], which builds the issues of that
 //! object.
 //!
-//! A known client searches error texts for words such as "connection", and then reports a failure of the network. So
-//! those words are removed from every message.
+//! One existing client of this API searches error texts for words such as "connection", and reports a network failure
+//! if it finds one. So those *misleading* words are removed from every message.
 
 use quilt_api_types::manifests::{self, ManifestObject};
 use quilt_kube_api::http::problem::Problem;
@@ -21,7 +21,7 @@ pub(super) struct Issue {
     pub(super) hint: Option<String>,
 }
 
-/// Words in error texts that a known client takes for a failure of the network.
+/// Words in error texts that the client mentioned above takes for a network failure.
 const MISLEADING: [&str; 6] = ["connection", "timed out", "dns", "status=401", "status=403", "status=407"];
 
 /// Phrases of Kubernetes' validation that contain a misleading word, each with a replacement that still reads well.
@@ -146,7 +146,8 @@ impl Subject {
 
 /// The maximum length of a message. It is long enough for the message of a validation rule.
 const CHARS_MAX: usize = 400;
-/// How much of the end of a longer message stays. The end follows the quoted value, and says what is wrong with it.
+/// How many characters at the end of a longer message are kept. A long message usually quotes a value, and its end says
+/// what is wrong with that value.
 const END_CHARS: usize = 150;
 
 /// Shortens a long message by cutting out its middle.
@@ -188,7 +189,7 @@ mod tests {
         assert_eq!(cut(&value[..2 * CHARS_MAX]), value[..2 * CHARS_MAX]);
     }
 
-    /// A client that looks for words of the network finds none, not even in names and values.
+    /// No word that a client would take for a network failure remains, not even in names and values.
     #[test]
     fn messages_do_not_look_like_network_errors() {
         let subject =

@@ -5,7 +5,8 @@
 //! requests run on worker threads.
 //!
 //! - `document`, `validate`: check the objects of a manifest without a cluster.
-//! - `plan`: turns a manifest into one transaction. `held` finds the objects that pruning must spare.
+//! - `plan`: turns a manifest into one transaction. That may *prune* (delete) objects of the application that are no
+//!   longer in the manifest, and `held` finds those that must stay.
 //! - `report`, `issue`: the changes, warnings and errors of a plan.
 //! - `apply`: the routes that diff and apply. `add_on` applies the manifests of add-ons.
 //! - `stored`, `resources`: find, list and delete the objects of applications.
@@ -89,8 +90,8 @@ async fn parse_query(call: &Call<'_>, query: &str) -> Result<Query, Problem> {
     Query::parse(Some(query))
 }
 
-/// The size that these requests state when a worker thread is chosen for them. They may visit every object of a
-/// cluster, so they count as the largest possible request.
+/// A worker thread is chosen by the size of a request. These requests may visit every object of a cluster, so they
+/// claim the largest possible size.
 const WEIGHT: usize = usize::MAX;
 
 /// Runs a request on a worker thread.
@@ -144,7 +145,7 @@ fn read(text: &str) -> Result<Vec<Document>, Problem> {
     })
 }
 
-/// Validates the application of a request, which must be a label value.
+/// Validates the application name in a request, which must be a valid label value.
 fn application_name(name: Option<String>) -> Result<String, Problem> {
     let name = name.unwrap_or_else(|| DEFAULT.to_owned());
     if !name.is_empty() && names::label_value(&name).is_empty() {

@@ -1,5 +1,5 @@
-//! [`ExportOutput`]: the manifest that an export builds from stored objects. Each object becomes text as soon as it is
-//! added, because parsed objects take up to a hundred times as much memory.
+//! [`ExportOutput`]: the YAML or JSON text that an *export* returns, built from stored Kubernetes objects. Each object
+//! becomes text as soon as it is added, because parsed objects take up to a hundred times as much memory.
 
 use quilt_api_types::service::ErrorDetails;
 use quilt_kube_api::http::problem::{Code, Problem};

@@ -1,4 +1,5 @@
-//! Plans a manifest: one transaction for all of its objects. A diff shows the plan, an apply commits it.
+//! *Plans* a manifest, a text with Kubernetes objects: computes one transaction for all of its objects. A diff shows
+//! the plan, an apply commits it.
 //!
 //! Every object is planned like a single server-side apply, on a view of the state that includes the objects planned
 //! before it. So it sees namespaces, CustomResourceDefinitions (*definitions*) and allocated addresses of the same
@@ -48,9 +49,10 @@ use crate::response::refuse;
 
 const MANAGER: FieldManager<'_> = FieldManager { name: stored::MANAGER, subresource: "" };
 
-/// The maximum size of the transaction. It leaves room for the report, and for its copy under an idempotency key.
+/// The maximum size of the transaction. It leaves room for two copies of the report: one is stored for later reading,
+/// and one as the reply to a repetition of the request with the same `Idempotency-Key`.
 const BYTES_MAX: usize = TXN_BYTES_MAX - 2 * REPORT_BYTES_MAX;
-// These two limits leave room for the operations and preconditions of the request itself.
+// These two limits leave room for the operations and preconditions that the caller adds to the transaction.
 const OPS_MAX: usize = TXN_OPS_MAX - 10;
 const COMPARES_MAX: usize = TXN_COMPARES_MAX - 20;
 
@@ -129,7 +131,8 @@ pub(super) fn plan(
 
     for target in &targets {
         match planner.apply(target) {
-            // The plan waits for answers of webhooks. Go on, to learn which answers the other objects need.
+            // Planning this object needs the answer of a webhook that has not been called yet. Go on with the other
+            // objects, to learn which webhook calls they need too. The manifest is planned again with the answers.
             Err(_) if attempts.require_complete().is_err() => {}
             // The object needs the conversion webhook of a definition that this manifest creates or changes. A webhook
             // is called only once its definition is stored, so the object cannot be converted yet. Report that as an
@@ -344,9 +347,9 @@ impl Planner<'_> {
                 change
             }
             WritePlan::Commit(Change { answer: object, .. }) | WritePlan::Unchanged(object) => {
-                // Only the object's existence is a precondition. It may change meanwhile, as if that had happened right
-                // after the apply. During a rollout, controllers write the status of a Deployment all the time, and an
-                // exact precondition would fail again and again.
+                // The object needs no change. Require only that it still exists, and not its exact revision: a change
+                // meanwhile counts as made right after the apply. During a rollout, controllers write the status of a
+                // Deployment all the time, so a precondition on the revision would fail again and again.
                 Change { compares: vec![Compare::exists(key)], ops: Vec::new(), answer: object }
             }
         };

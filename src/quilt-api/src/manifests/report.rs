@@ -1,4 +1,5 @@
-//! [`Report`]: what a manifest does to its cluster, as a diff shows it and an apply returns it.
+//! [`Report`]: the changes, warnings and errors that result from applying a *manifest* (a text with Kubernetes objects)
+//! to a cluster. An apply returns it, and a diff shows it without applying anything.
 
 use quilt_api_types::manifests::{self, Action, DIFF_SHORTENED, DiffSummary, Difference, Differences, FieldChange};
 use serde_json::json;
@@ -7,7 +8,7 @@ use super::issue::{Issue, Subject};
 
 /// The maximum size of a report, which is stored so that it can be read again later.
 pub(super) const REPORT_BYTES_MAX: usize = 1 << 20;
-/// Field changes beyond this total size are left out of the report, although they are made.
+/// The maximum total size of the field changes in a report. Further changes are applied too, but are not listed.
 const CHANGES_BYTES_MAX: usize = 128 << 10;
 /// The maximum number of warnings, and of errors.
 const ISSUES_MAX: usize = 100;
@@ -92,7 +93,7 @@ pub(super) fn render(issues: &[Issue]) -> Vec<manifests::Issue> {
 mod tests {
     use super::*;
 
-    /// The largest manifest still has a report that can be stored.
+    /// The report of the largest possible manifest is still small enough to be stored.
     #[test]
     fn reports_are_limited() {
         let subject = Subject { line: 1, kind: "k".repeat(63), namespace: "n".repeat(63), name: "x".repeat(253) };

@@ -33,8 +33,9 @@ pub(super) fn application(object: &Value) -> Option<&str> {
     field::text(object, &["metadata", "labels", APPLICATION])
 }
 
-/// Finds the objects of applications in a cluster that `wanted` accepts, in the order of their keys. Only their
-/// [`outline`] is returned, since all objects of a large cluster together need gigabytes as JSON values.
+/// Finds the objects in a cluster that belong to an application and for which `wanted` is true, in the order of their
+/// keys. Only their [`outline`] is returned, since all objects of a large cluster together need gigabytes as JSON
+/// values.
 pub(super) fn find(
     view: &View,
     cluster: &str,

@@ -1,4 +1,5 @@
-//! Checks a manifest without a cluster: types, fields and values of built-in kinds, and of kinds that it defines itself.
+//! Checks a *manifest* (a text with Kubernetes objects) without a cluster: the types, fields and values of objects of
+//! built-in kinds, and of kinds that CustomResourceDefinitions in the same manifest define.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -77,8 +78,8 @@ pub(super) fn validate(
     })
 }
 
-/// Whether a kind that is not served is a kind of Kubernetes in another version. A group without a dot belongs to
-/// Kubernetes, because the group of a custom kind always has one.
+/// For a kind that is not served in the requested version: whether it belongs to Kubernetes itself, and so cannot be a
+/// custom kind. A group without a dot belongs to Kubernetes, because the group of a custom kind always has one.
 fn is_outdated(group: &str, kind: &str) -> bool {
     !group.contains('.') || registry().kinds().iter().any(|known| known.group == group && known.kind == kind)
 }

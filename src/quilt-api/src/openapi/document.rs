@@ -30,7 +30,8 @@ const AGENT_CA: &str = "AgentCa";
 const OPERATOR_ERROR: &str = "OperatorError";
 const KUBERNETES_ERROR: &str = "KubernetesError";
 
-/// The id of the heartbeat operation, whose requests and answers say which certificate authority their sender has.
+/// The id of the operation by which an agent sends heartbeats. Its requests and answers have the header `CA` below,
+/// which says which certificate authority their sender has.
 const HEARTBEAT: &str = "sendHeartbeat";
 const CA: &str = "X-Quilt-CA-SHA256";
 const CONTROL_PLANE: &str = "X-Quilt-Control-Plane";
@@ -206,7 +207,7 @@ fn describe_control_plane_operation(group: &str, access: Access, operation: &Ope
         "default": {"$ref": format!("#/components/responses/{errors}")},
     });
 
-    // Name this media type only in the description, because client generators do not know it, and some fail on it.
+    // Name the PEM media type only in the description, because client generators do not know it, and some fail on it.
     if operation.media_type == Some("application/x-pem-file") {
         responses_by_status[status.to_string()] =
             json!({"description": "success: the body has the type application/x-pem-file"});

@@ -54,7 +54,8 @@ fn sections() -> impl Iterator<Item = (&'static str, Vec<(&'static str, &'static
     served_here.chain(served_elsewhere)
 }
 
-/// A route of the OpenAPI document that the server has to add to the router of [`crate::mount`].
+/// A route that the OpenAPI document describes but this crate does not serve. `quilt-server` has to add it to the
+/// router of [`crate::mount`].
 #[derive(Debug)]
 pub struct OperatorRoute {
     pub id: &'static str,

@@ -46,7 +46,7 @@ pub(crate) struct Operation {
     pub(crate) answer: (u16, Body),
     /// Whether the answer has an `ETag`, and a request with `If-None-Match` may get 304.
     pub(crate) is_conditional: bool,
-    /// The lowest role of a tenant's key that may use the operation.
+    /// The lowest role that a tenant's API key needs for the operation.
     pub(crate) role: Role,
     /// Whether the answer has the status 202 while the work goes on.
     pub(crate) may_continue: bool,
@@ -134,7 +134,7 @@ impl Path {
         self.operations.iter().any(|operation| operation.method == method)
     }
 
-    /// Returns the lowest role of a tenant's key that may use `method`, which must be a method of this path.
+    /// Returns the lowest role that a tenant's API key needs for `method`, which must be a method of this path.
     pub(crate) fn role(&self, method: &str) -> Role {
         self.operations.iter().find(|operation| operation.method == method).map_or(Role::Owner, |found| found.role)
     }
@@ -208,7 +208,7 @@ pub(super) const fn download(id: &'static str, summary: &'static str, media_type
     Operation { media_type: Some(media_type), ..get::<String>(id, summary) }
 }
 
-/// A POST without fields.
+/// A POST that takes no request body.
 pub(super) const fn action(id: &'static str, summary: &'static str) -> Operation {
     operation("POST", id, summary)
 }
@@ -259,7 +259,8 @@ impl Operation {
         Self { is_conditional: true, ..self }
     }
 
-    /// Sets the lowest role. By default reads need [`Role::View`], and changes need [`Role::Edit`].
+    /// Sets the lowest role that an API key needs. By default reads need [`Role::View`], and changes need
+    /// [`Role::Edit`].
     pub(super) const fn needs(self, role: Role) -> Self {
         Self { role, ..self }
     }

@@ -1,5 +1,5 @@
-//! Writes `docs/reference/quilt-api.openapi.json` and the tables in `docs/reference/quilt-api.md`, and fails when they
-//! differ from the table of routes.
+//! Tests that generate `docs/reference/quilt-api.openapi.json` and the tables in `docs/reference/quilt-api.md` (*the
+//! page*) from the definitions of the routes. They fail when those files are out of date.
 
 use std::collections::BTreeSet;
 
@@ -87,8 +87,8 @@ fn headers(components: &Value) -> String {
     format!("| name | in | meaning |\n| --- | --- | --- |\n{rows}")
 }
 
-/// Renders the table of a group of routes, and a table for each JSON object in their bodies that no earlier group has
-/// shown.
+/// Renders the table of a group of routes, and a table for each JSON object in their bodies. An object that an earlier
+/// group has shown is skipped.
 fn section(group: &str) -> String {
     // The earlier groups are visited too, to collect the objects that they show.
     let mut known = BTreeSet::new();

@@ -1,9 +1,13 @@
 //! [`Call`]: one request, with its authentication and its access to the replicated state.
 //!
 //! [`Call::read`] and [`Call::write`] implement the consistency of the Quilt API. Reads are linearizable. A write is
-//! planned on a local *view* of the state, and its transaction has *compares* (preconditions) for everything that the
-//! plan depends on. If a compare fails, the write is planned again on a newer view. An error that depends on the state
-//! is returned only after a linearizable view has confirmed it.
+//! *planned* (its transaction is built) on a *view*, a snapshot of this replica's state. The transaction has *compares*
+//! (preconditions) for everything that the plan depends on. If a compare fails, the write is planned again on a newer
+//! view. An error that depends on the state is returned only after a linearizable view has confirmed it.
+//!
+//! A tenant authenticates with an API key or a token, and an *operator* of the control plane with an admin key. An
+//! agent registers its node with a *join token*, and then uses its *node token*. A client may send an *idempotency
+//! key*, so that a repetition of its request gets the first reply and is not executed again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,16 +42,16 @@ pub(crate) struct Call<'a> {
     pub(crate) headers: &'a HeaderMap,
     /// The credentials for routes of tenants.
     pub(crate) tenant_keys: &'a PresentedKeys,
-    /// When the request fails because there is no leader.
+    /// The time at which the request fails if it is still waiting for a leader.
     pub(crate) deadline: Instant,
     /// Whether the client accepts a stale read of local state.
     pub(crate) stale: bool,
     /// Set for requests with an idempotency key.
     pub(crate) idempotency: Option<Arc<IdempotentRequest>>,
-    /// The state that the attempts to commit this request's write share.
+    /// The state that is shared by all attempts to commit this request's write.
     pub(crate) attempts: &'a Arc<Attempts>,
     pub(crate) audit_event: &'a PendingEvent,
-    /// The lowest role that the route needs.
+    /// The lowest role that a key needs for this route.
     pub(crate) role: Role,
 }
 
@@ -149,8 +153,8 @@ impl Call<'_> {
         self.write_plain(plan_if_first).await
     }
 
-    /// Adds a write that stores the reply to the planned transaction, so that a repetition of this request with the
-    /// same idempotency key gets the same reply.
+    /// Adds a write of the reply to the planned transaction, so that a repetition of this request with the same
+    /// idempotency key gets the same reply.
     pub(crate) fn record_reply<T>(
         &self,
         plan: WritePlan<T>,
@@ -346,7 +350,7 @@ impl Tenant {
     }
 
     /// Returns the scope of this sender's idempotency keys. Senders with the same scope can get each other's recorded
-    /// replies by repeating a request, and a reply can contain a new credential. An API key with a role, or a
+    /// replies by repeating a request, and a reply can contain a new credential. An API key with a limited role, or a
     /// short-lived credential, must not get a stronger credential that way, so it has a scope of its own.
     pub(crate) fn sender(&self) -> String {
         match &self.principal {

@@ -97,8 +97,9 @@ pub(crate) fn read_with_faults<T: DeserializeOwned + Serialize + Default + JsonS
         return Ok((request, faults));
     }
 
-    // Decoding has failed although the schema was met: the schema does not say which inner fields have defaults, or how
-    // wide an integer is. So decode again, adding one field at a time, to find those that serde refuses.
+    // Decoding has failed although the body matches the schema. That is possible because the schema does not say which
+    // inner fields have defaults, or how wide an integer is. So decode again, adding one field at a time, to find those
+    // that serde refuses.
     let mut valid: Vec<_> = values.iter().map(|(field, _)| (*field, &empty[field])).collect();
     for (index, (field, value)) in values.into_iter().enumerate() {
         valid[index].1 = value;
@@ -384,7 +385,8 @@ mod tests {
         assert_eq!(refusal(&problem.expect_err("refused")).2.len(), LIST_FAULTS_MAX);
     }
 
-    /// Items beyond the limit are not looked at.
+    /// A fault in one of the first 100 items is reported instead of the length. Items beyond that limit are not
+    /// checked.
     #[test]
     fn a_list_that_is_too_long_is_refused_after_faults() {
         let event = json!({"namespace": "", "name": "", "uid": "", "type": "", "reason": "", "message": ""});
@@ -396,7 +398,8 @@ mod tests {
         }
     }
 
-    /// Invalid JSON is a bad request; a value of another type is a fault. Empty strings and collections are equal.
+    /// Invalid JSON is a bad request; a value of another type is a fault. An empty string counts as an empty
+    /// collection.
     #[test]
     fn strings_can_contain_json() {
         let read = |text: &str| {

@@ -1,9 +1,10 @@
 //! [`IdempotentRequest`]: a POST request with an `Idempotency-Key`. Its reply is recorded, and a repetition gets the
 //! same reply.
 //!
-//! The transaction that makes the change also writes the record, so neither exists without the other. The name of the
-//! record is a hash of principal, method, path and key. The key itself is never stored, and secrets in the reply are
-//! encrypted with a key derived from it.
+//! The reply is stored in a *record*. The transaction that makes the request's change also writes the record, so
+//! neither exists without the other. The name of the record is a hash of the sender (*principal*), the method, the path
+//! and the idempotency key. That key itself is never stored, and secrets in the reply are encrypted with a key derived
+//! from it.
 
 use std::time::Duration;
 
@@ -28,8 +29,8 @@ use crate::response::reply::Reply;
 
 const HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 const KEY_BYTES_MAX: usize = 255;
-/// The resource of the records. They are in the cluster's key range, or in the *tenant range*, which belongs to no
-/// cluster.
+/// The resource name in the store keys of the records. A record is stored in the key range of its cluster, or in the
+/// *tenant range*, a key range that belongs to no cluster.
 const RECORDS: &str = "idempotency";
 /// How long a reply is recorded.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
@@ -70,7 +71,7 @@ pub(crate) fn read_key<'a>(method: &Method, headers: &'a HeaderMap) -> Result<Op
 pub(crate) struct Scope<'a> {
     /// A tenant, a token, or the operator.
     pub(crate) principal: &'a str,
-    /// The tenant whose storage budget the record counts against, if the record is in the tenant range.
+    /// If the record is in the tenant range: the tenant against whose storage limit it counts.
     pub(crate) tenant: Option<&'a str>,
     pub(crate) path: &'a str,
     pub(crate) key: &'a str,
@@ -87,7 +88,7 @@ pub(crate) struct IdempotentRequest {
     tenant: Option<String>,
     /// The key that encrypts the secrets of the reply.
     seals: RootKey,
-    /// The reply that the last proposed transaction records.
+    /// The reply in the transaction that was proposed last for this request.
     recorded: Mutex<Option<(Reply, Completeness)>>,
 }
 
@@ -302,8 +303,8 @@ impl IdempotentRequest {
         }
     }
 
-    /// Records an error that depends on the state. `admits` says whether the sender has access to the request's
-    /// cluster.
+    /// Records an error that depends on the stored state, so that a repetition gets the same error. `admits` says
+    /// whether the sender has access to the request's cluster.
     ///
     /// # Errors
     /// The error could not be recorded, so it must not be sent to the client: a repetition could get a different reply.

@@ -1,4 +1,5 @@
-//! Finds tenants, clusters and join tokens in the replicated state, both for authentication and for the handlers.
+//! Finds tenants, clusters and *join tokens* (the credentials with which nodes register) in the replicated state, both
+//! for authentication and for the handlers.
 
 use quilt_kube_api::access::authn::credential::{TenantRecord, active_tenant};
 use quilt_kube_api::access::authn::role::{KeyKind, KeyRecord};
@@ -12,10 +13,10 @@ use quilt_raft::{Feature, ReadError, Replica, View};
 
 use crate::response::refuse;
 
-/// The resource of the records of API keys.
+/// The resource name in the store keys of the records that describe API keys.
 pub(crate) const CREDENTIALS: &str = "credentials";
 
-/// Returns the record of a tenant, with its key and revision.
+/// Returns the stored record of a tenant, with that record's store key and revision.
 pub(crate) fn find_tenant(view: &View, tenant: &str) -> Result<(TenantRecord, Key, Revision), Problem> {
     let missing = || refuse::not_found("tenant");
     let key = tenant_range("tenants", "", tenant).ok_or_else(missing)?;

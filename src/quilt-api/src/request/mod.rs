@@ -5,7 +5,7 @@
 //! - `query`: reads query parameters.
 //! - `objects`: writes Kubernetes objects through the same admission as the Kubernetes API.
 //! - `idempotency`: answers a repeated request that has an `Idempotency-Key` with the first reply.
-//! - `lookup`: finds tenants, clusters and usable join tokens in the state.
+//! - `lookup`: finds tenants, clusters and usable *join tokens* (with which nodes register) in the state.
 //! - `removed_node`: the 401 by which an agent learns that its node was removed.
 //! - `observed`: records, only in tests, which body type and ranges a handler has checked.
 

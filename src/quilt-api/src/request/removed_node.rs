@@ -1,6 +1,6 @@
 //! Lets an agent learn that its node was removed. A control plane sends its own id when it accepts the node's token,
-//! and again when it refuses that token. The agent believes a 401 only from the control plane that has accepted it
-//! before.
+//! and again when it refuses that token. The agent takes a 401 for the removal of its node only if the 401 comes from
+//! the control plane that has accepted the token before.
 
 use quilt_api_types::agents::UnknownNode;
 use quilt_api_types::service::ErrorDetails;

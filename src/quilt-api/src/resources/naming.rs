@@ -2,8 +2,8 @@
 
 use quilt_values::names;
 
-/// The maximum length of the part of a derived name that comes from the Quilt name. With a dash and eight digits of the
-/// id it is still a valid label value.
+/// The maximum length of the part of a derived name that comes from the Quilt name. Followed by a dash and eight digits
+/// of the object's id, that part still fits into the 63 characters of a label value.
 const SLUG_MAX: usize = 54;
 
 /// Whether `name` is a valid object name.

@@ -32,8 +32,8 @@ use super::view::node as view;
 use crate::request::fields::{Faults, in_range};
 use crate::response::refuse::{self, clip};
 
-/// The maximum size of a reported value that is stored as an annotation. All of them together stay below the 256 KiB
-/// that Kubernetes allows.
+/// The maximum size of a reported value that is stored as an annotation. All such values together stay below the 256
+/// KiB that Kubernetes allows for the annotations of an object.
 const FACT_BYTES_MAX: usize = 48 << 10;
 /// The maximum size of an agent's version.
 const VERSION_BYTES_MAX: usize = 1 << 10;
@@ -237,7 +237,7 @@ impl NodeReport {
             return;
         }
 
-        // An empty report withdraws only an address that the agent itself has set.
+        // An empty `public_ip` removes the Node's external address only if the agent itself has set that address.
         let is_own = field::text(node, &REPORTED_ADDRESS) == view::address(node, "ExternalIP");
         let public_ip = self.public_ip.clone().filter(|address| is_own || !address.is_empty());
         if let Some(address) = &self.public_ip
@@ -300,7 +300,8 @@ pub(crate) fn parse_state(word: &str) -> Result<NodeState, Problem> {
 
 /// Applies a reported state to the Node. `draining` remains until the node is uncordoned.
 pub(crate) fn apply_state(state: NodeState, node: &mut Value, now: &str) {
-    // A draining node remembers its last other state, which applies again after the uncordon.
+    // While a node drains, the annotation keeps the last reported state other than `draining`. That state applies again
+    // after the uncordon.
     let remembered = match state {
         NodeState::Draining => {
             drain(node, now);

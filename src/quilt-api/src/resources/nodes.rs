@@ -24,8 +24,8 @@ fn find(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<StoredO
     call.api.store.by_uid.node(view, cluster, id)?.filter(is_live).ok_or_else(|| refuse::not_found("node"))
 }
 
-/// Whether the Quilt API shows a node. It hides nodes that are being deleted, a state that only nodes run by a kubelet
-/// can be in.
+/// Whether the Quilt API shows a node. It hides a Node that is being deleted. Only a Node that is run by a kubelet can
+/// be in that state.
 fn is_live(node: &StoredObject) -> bool {
     !node.is_terminating()
 }
@@ -105,7 +105,8 @@ pub(crate) async fn delete(call: &Call<'_>, cluster: &str, id: &str) -> Result<R
     Ok(Reply::success())
 }
 
-/// Returns the transaction that removes `node` with its token, name and subnet, for an authorized caller.
+/// Returns the transaction that removes `node`. It also deletes the token of the node's agent, and frees the node's
+/// name and subnet.
 pub(crate) fn removal(
     call: &Call<'_>,
     view: &View,

@@ -1,8 +1,9 @@
 //! [`Projection`]: the workloads and placements of a cluster at one revision, computed from its Kubernetes objects.
 //!
-//! A Workload object has one *slot* in its status for each replica. A placement is such a slot with the Pod that fills
-//! it, or any other Pod. Placements are not stored, but computed for each read. Pods are read one at a time, since all
-//! Pods of a large cluster together need gigabytes as JSON values.
+//! A *workload* is a Quilt Workload object, or another owner of Pods such as a Deployment. A Workload object has one
+//! *slot* in its status for each replica. A *placement* is such a slot with the Pod that fills it, or any other Pod.
+//! Placements are not stored, but computed for each read. Pods are read one at a time, since all Pods of a large
+//! cluster together need gigabytes as JSON values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -184,7 +185,8 @@ pub(crate) fn own_workload(view: &View, cluster: &str, workload: StoredObject) -
     Ok(Source::Own(workload).render(cluster, &states))
 }
 
-/// Whether a Pod is bound to a node that exists. The Pods of a removed node are deleted a little later.
+/// Whether a Pod is bound to a node that exists. The node may be gone, because the Pods of a removed node are deleted
+/// only a little later.
 fn has_node(view: &View, cluster: &str, pod: &StoredObject) -> Result<bool, ReadError> {
     let node = NODES.key(cluster, "", pod.text(&["spec", "nodeName"]));
     Ok(node.map(|node| view.revision_of(&node)).transpose()?.flatten().is_some())

@@ -1,9 +1,9 @@
 //! `/api/clusters/{c}/workloads/{w}/rebalance`: spreads the placements of a workload evenly again after nodes have
 //! joined. A *placement* is one replica of the workload, and a *move* puts one on another node.
 //!
-//! The scheduler counts the necessary moves, and an annotation of the Workload holds the number that is left. The
-//! Workload's controller makes one move after the other. The number is replicated, so the moves continue after a change
-//! of the leader.
+//! The scheduler counts the necessary moves, and an annotation of the Workload holds the number of moves that are left.
+//! The Workload's controller makes one move after the other. Because that number is in the replicated state, the moves
+//! continue after a change of the leader.
 
 use quilt_api_types::workloads::Moves;
 use quilt_kube_api::http::problem::Problem;
@@ -38,9 +38,10 @@ pub(crate) async fn start(call: &Call<'_>, cluster: &str, id: &str) -> Result<Re
 
         let written = call.write(|view| {
             let (tenant, entry, workload) = find(view)?;
-            // A move that has begun since `left` was read has lowered the annotation, but may still be part of the
-            // scheduler's count. Storing that count would make the move twice, so start over. Comparing the Workload's
-            // revision is no way to detect this, because the status of a large workload changes all the time.
+            // Start over if the annotation has changed since `left` was read. A move that has begun meanwhile has
+            // lowered the annotation, but may still be part of the scheduler's count, so storing that count would make
+            // the move twice. Comparing the Workload's revision instead would not work, because the status of a large
+            // workload changes all the time.
             if moves_left(&workload.value) != left {
                 return Ok(WritePlan::Unchanged(None));
             }

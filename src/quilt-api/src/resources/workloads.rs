@@ -195,8 +195,9 @@ fn source_object(view: &View, cluster: &str, source: &Source) -> Result<(&'stati
     found.ok_or_else(|| managed_by_kubernetes(source))
 }
 
-/// Waits until every replica of the workload is scheduled or known to be unschedulable, and renders it. After the
-/// timeout or an error, renders it as written: the write is committed, so the request must succeed.
+/// Waits until every replica of the workload is scheduled or known to be unschedulable, and renders the workload. A
+/// timeout or an error is not returned, because the write of the workload is committed, so the request must succeed.
+/// After an error, the workload is rendered as it was written.
 async fn render_scheduled(
     call: &Call<'_>,
     cluster: &str,
@@ -249,8 +250,8 @@ async fn wait_for_scheduler(
     Ok(stored.map(|stored| own_workload(&view, cluster, stored)).transpose()?)
 }
 
-/// Whether the scheduler has handled all Pods of the workload. `scheduled` collects the names of the handled Pods,
-/// which later calls do not read again.
+/// Whether each Pod of the workload is bound or known to be unschedulable. `scheduled` collects the names of such Pods,
+/// so that later calls do not read them again.
 pub(crate) fn is_scheduled(
     view: &View,
     cluster: &str,

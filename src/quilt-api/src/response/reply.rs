@@ -42,8 +42,8 @@ impl Reply {
         Self::new(StatusCode::OK, Some(json!(body)))
     }
 
-    /// 200 with a body that is JSON text already, which avoids encoding a long document. Only for GET requests, because
-    /// such replies cannot be recorded for idempotency keys.
+    /// 200 with a body that is JSON text already, which avoids encoding a long document. Use it only for GET requests:
+    /// such a reply cannot be stored, which a POST with an `Idempotency-Key` would need.
     pub(crate) fn text(document: Bytes) -> Self {
         Self::parts(vec![document])
     }

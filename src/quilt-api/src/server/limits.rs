@@ -1,5 +1,5 @@
-//! Admits a request before its handler runs: authenticates the sender, names it to the *gate* (which shares the
-//! replica's CPU and memory among tenants), and counts the request against the sender's rate limits.
+//! Admits a request before its handler runs: authenticates the sender, tells the *gate* (which divides the replica's
+//! CPU and memory among tenants) whose request it is, and counts the request against the sender's rate limits.
 //!
 //! Admission returns a *permit*, which can also give a *seat*: one of the sender's limited slots for concurrent
 //! requests. A tenant's key has the same limits here as in the Kubernetes API, and a node has the limits of a kubelet.
@@ -20,8 +20,8 @@ use crate::request::call::Call;
 use crate::resources::node_report::usage::METRICS;
 use crate::response::refuse;
 
-/// Admits a request. The check may succeed on stale state, so the handler checks the credential again in the state that
-/// it reads or changes.
+/// Admits a request. The credential may be accepted here on stale state, so the handler checks it again in the state
+/// that it reads or changes.
 pub(super) async fn admit(
     quilt: &Quilt,
     call: &Call<'_>,
@@ -42,8 +42,8 @@ pub(super) async fn admit(
         Credential::Tenant => {
             let identity = call.check(|view| call.tenant(view)).await?.identity();
             limits.identify(&identity, "", Purpose::Other).await?;
-            // An apply is counted later, by `admit_body`. Only its body says whether it is a dry run, which counts as a
-            // read.
+            // An apply of a manifest is counted later, by `admit_body`, because only its body says whether it is a dry
+            // run, which counts as a read.
             if let Some(class) = class
                 && *route != Route::Apply
                 && limits.apply_to(None)
@@ -90,8 +90,8 @@ async fn admit_node(
         return limits.identify_agent(cluster, purpose).await;
     }
 
-    // The full check of the sender reads the Node, which can be large. So if this replica knows the token, the tenant
-    // is named to the gate before that check, and the cost of the check counts for the tenant.
+    // The full check of the sender reads the Node, which can be large. So if this replica knows the node's token, the
+    // gate is told the tenant before that check, and charges the cost of the check to that tenant.
     let is_known = knows_node_token(call, cluster, node);
     if !is_known {
         check_sender(call, route, parts).await?;
@@ -112,8 +112,9 @@ async fn admit_node(
     Ok(())
 }
 
-/// Counts the requests whose class depends on their body: an apply, which may be a dry run, and registrations and
-/// heartbeats that write much. A heartbeat that repeats the last one does not get here.
+/// Counts the requests whose rate limit class depends on their body. These are an apply, which may be a dry run, and
+/// registrations and heartbeats of nodes, which count only if they are large. A heartbeat that repeats the last one
+/// does not get here.
 pub(super) async fn admit_body(
     call: &Call<'_>,
     route: &Route<'_>,

@@ -1,5 +1,5 @@
-//! The entrance of the Quilt API. [`Quilt::serve`] handles every route, so all routes check a request in the same order:
-//! route, credential, body size, JSON, field types, objects in the path, ranges, state.
+//! The entry point of the Quilt API. [`Quilt::serve`] handles every route, so all routes check a request in the same
+//! order: route, credential, body size, JSON, field types, objects in the path, ranges of values, stored state.
 //!
 //! - `sender`: checks the credential of a request before its handler runs.
 //! - `limits`: counts the request against the rate and concurrency limits of its sender.
@@ -79,8 +79,8 @@ fn serves(path: &str) -> bool {
 }
 
 impl Quilt {
-    /// Creates the API, and registers the handler with which this replica, as the leader, drops the data of deleted
-    /// clusters. Call it only once per replica.
+    /// Creates the API. Also registers a handler for requests between replicas, with which this replica drops the data
+    /// of deleted clusters while it is the leader. Call it only once per replica.
     #[must_use]
     pub fn new(api: Arc<Api>) -> Self {
         serve_drops(&api.replica);
@@ -88,7 +88,7 @@ impl Quilt {
         Self { api, agents: AgentState::default(), backups }
     }
 
-    /// Like [`Self::new`], with the bucket for the backups of volumes.
+    /// Like [`Self::new`], with the object storage that holds backups of volumes.
     pub(crate) fn with_backup_store(api: Arc<Api>, backup_store: Option<Arc<dyn BackupStore>>) -> Self {
         let mut quilt = Self::new(api);
         quilt.backups.store = backup_store;
@@ -137,7 +137,8 @@ impl Quilt {
             headers.insert(DATE, date);
         }
 
-        // An agent compares this digest with its own CA, and fetches the current CA if they differ.
+        // Add the digest of the CA certificate to the response to a heartbeat. The agent compares it with its own copy,
+        // and fetches the current CA if they differ.
         if is_accepted
             && parts.uri.path().ends_with("/heartbeat")
             && let Ok(ca) = HeaderValue::from_str(&self.api.options.serving_ca.sha256())
@@ -206,7 +207,8 @@ impl Quilt {
             return Box::pin(restic::serve(&self.backups, &call, [cluster, node, volume], parts, body)).await;
         }
 
-        // The futures are boxed, so that a waiting long poll does not hold the memory that the largest handler needs.
+        // The handlers' futures are boxed, so that a GET that waits long for a change does not hold as much memory as
+        // the largest handler needs.
         if *method == Method::GET {
             let _seat = permit.begin().await?;
             return Box::pin(self.read(&call, route, query)).await.map(Reply::into_response);
@@ -255,7 +257,8 @@ impl Quilt {
         audit_event.received_fields(&body);
         let counted = limits::admit_body(&call, &route, &body, standing).await?;
 
-        // These three routes change nothing, so a repetition needs no recorded reply.
+        // These three routes change nothing, so they ignore an `Idempotency-Key`: a repeated request is simply executed
+        // again.
         let changes_state = !matches!(route, Route::Validate | Route::Diff | Route::Export);
         if let Some(key) = idempotency::read_key(method, &parts.headers)?
             && changes_state
@@ -280,7 +283,7 @@ mod tests {
     use super::*;
     use crate::openapi::paths;
 
-    /// Quilt's routes are under `/api` too, beside the core group.
+    /// The routes of the Quilt API share the prefix `/api` with the core API group of Kubernetes.
     #[test]
     fn quilt_and_kubernetes_paths() {
         for path in ["/api", "/api/", "/api/v1/pods", "/apis", "/clusters/c/api", "/version", "/"] {

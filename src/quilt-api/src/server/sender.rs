@@ -1,4 +1,7 @@
 //! Checks the credential of a request before its handler runs, and identifies the sender for idempotency keys.
+//!
+//! An agent registers its node with a *join token*, and then uses its *node token*. A request with an *idempotency key*
+//! has its reply recorded, and a repetition by the same *principal* (sender) gets that reply again.
 
 use http::request::Parts;
 use quilt_api_types::field;
@@ -41,8 +44,8 @@ pub(super) fn with_credential_hint(problem: Problem, path: &str) -> Problem {
 }
 
 /// Identifies a request with an idempotency key. The sender of a join token or a node token is identified by the
-/// token's digest and is not authenticated here. The first request may have used up the token, and its repetition must
-/// still get the recorded reply.
+/// token's digest and is not authenticated here. The reason is that the first request may have used up the token, and
+/// its repetition must still get the recorded reply.
 pub(super) async fn identify(
     call: &Call<'_>,
     route: &Route<'_>,
@@ -60,8 +63,9 @@ pub(super) async fn identify(
         Credential::JoinToken => token("join", JOIN_TOKEN_HEADER)?,
         Credential::NodeToken => token("node", NODE_TOKEN_HEADER)?,
         Credential::AdminKey => {
-            // Admin keys share one principal, and so can get each other's recorded replies. Those replies can contain
-            // newly created keys that outlive a short-lived admin key, so such a key is a principal of its own.
+            // Admin keys share one principal, and so can get each other's recorded replies. The exception is a
+            // short-lived admin key, which is a principal of its own: it must not get a reply with a newly created key
+            // that would outlive it.
             let (key, _) = call.check(|view| call.admin_key(view)).await?;
             if key.bound.is_some() { format!("operator:{}", key.id) } else { "operator".to_owned() }
         }

@@ -21,13 +21,14 @@ use tokio::time::Instant;
 use super::deletion::{kept, record_key};
 use crate::response::refuse;
 
-/// The name of the setting that holds [`crate::StoreKeys::secret`]. It exists from the first use of the bucket on.
+/// The name of the control plane's setting that holds [`crate::StoreKeys::secret`]. The setting is created when the
+/// bucket is first used.
 pub const BACKUP_SECRET: &str = "volumebackups";
 
-/// The resource of the empty records `TENANT/CLUSTER`, each of which says that a cluster has backups. They outlive the
-/// cluster.
+/// The resource name in the store keys of the records that say that a cluster has backups. Each is empty, is named
+/// `TENANT/CLUSTER`, and outlives its cluster.
 pub(crate) const BACKED_UP_CLUSTERS: &str = "backedupclusters";
-/// The resource of the [`PurgeOrder`] records, which are named by the id of their tenant.
+/// The resource name in the store keys of the [`PurgeOrder`] records, which are named by the id of their tenant.
 pub(crate) const PURGE_ORDERS: &str = "backuppurges";
 const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -57,14 +58,16 @@ impl PurgeOrder {
         Ok(typed_record(view, &Self::key(tenant)?)?.map(|(order, _)| order))
     }
 
-    /// Whether the tenant was created before `epoch` began. The tenant then came with the restored backup. The control
-    /// plane that made this backup may still run with the same bucket, and still have the tenant. An epoch is
-    /// identified by the time of its restore in microseconds, or by 0.
+    /// Whether the tenant was created before `epoch` began, and so came from the backup that this control plane was
+    /// restored from. That matters because the original control plane may still run with the same bucket, and still
+    /// have the tenant. An epoch is identified by the time of its restore in microseconds, or by 0 before the first
+    /// restore.
     pub(crate) const fn is_inherited(&self, epoch: u64) -> bool {
         self.epoch != epoch || self.created_at.saturating_mul(1_000_000) < epoch
     }
 
-    /// Returns the write of the order for a tenant's deletion, unless the control plane has no volume backups.
+    /// Returns the operation that stores the order when a tenant is deleted. `None` if the control plane has no volume
+    /// backups.
     pub(crate) fn plan(api: &Api, view: &View, tenant: &str, created_at: u64) -> Result<Option<Op>, Problem> {
         if !are_backups_managed(api, view)? {
             return Ok(None);
@@ -78,7 +81,8 @@ impl PurgeOrder {
     }
 }
 
-/// Whether the control plane has ever used backups of volumes, and all replicas keep these records.
+/// Whether the control plane has ever used backups of volumes, and all replicas run a release that maintains the
+/// records of this module.
 pub(crate) fn are_backups_managed(api: &Api, view: &View) -> Result<bool, Problem> {
     let secret: Option<Value> = Roster::setting(view, BACKUP_SECRET).map_err(refuse::internal)?;
     Ok(secret.is_some() && api.replica.is_active(Feature::BackupBudgets))
@@ -122,8 +126,8 @@ pub(crate) async fn delete_record(api: &Api, key: &Key) -> Result<(), Problem> {
     commit(api, |_| Ok(WritePlan::commit(Vec::new(), vec![Op::delete(key)], ()))).await
 }
 
-/// Computes a transaction with `plan`, and commits it. It has a deadline of its own, because the request's deadline may
-/// have passed during a transfer of backup data.
+/// Computes a transaction with `plan`, and commits it. The commit has a deadline of its own, because the deadline of
+/// the calling request may have passed during a transfer of backup data.
 pub(crate) async fn commit<T>(
     api: &Api,
     plan: impl FnMut(&View) -> Result<WritePlan<T>, Problem>,

@@ -172,8 +172,8 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
     match entered {
         Ok(written) => Ok(Reply::created(&render(&written.answer))),
         Err(refusal) => {
-            // The name was taken meanwhile, or the tenant's budget has no room. Delete the initial objects again, which
-            // no request can reach without the directory record.
+            // The name was taken meanwhile, or the tenant has reached a limit on what it may store. Delete the initial
+            // objects again, since no request can reach them without the directory record.
             if refusal.is_answerable() {
                 sweep::drop_data(call.replica(), &cluster.id, call.remaining()).await;
             }

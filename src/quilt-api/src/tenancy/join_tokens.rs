@@ -1,4 +1,7 @@
 //! `/api/clusters/{c}/join-tokens`: creates, lists and revokes the tokens with which agents register nodes.
+//!
+//! A token has *ended* if no node can register with it any more, for example because the API key that created it was
+//! revoked. Its record may still be stored.
 
 use quilt_api_types::clusters::{
     JOIN_TOKEN_TTL_SECS, JOIN_TOKEN_USES, JoinToken, JoinTokenInfo, JoinTokens, NewJoinToken,
@@ -23,7 +26,8 @@ use crate::response::reply::Reply;
 const RESOURCE: &str = "jointokens";
 /// The maximum number of join tokens of a cluster.
 const TOKENS_MAX: usize = 1_000;
-/// The maximum number of tokens that can admit no more nodes which the creation of a token deletes.
+/// When a cluster has `TOKENS_MAX` tokens, creating another one deletes ended tokens to make room. It deletes at most
+/// this many.
 const ENDED_MAX: usize = 100;
 
 pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
@@ -114,14 +118,16 @@ pub(crate) async fn revoke(call: &Call<'_>, cluster: &str, token_id: &str) -> Re
 }
 
 /// Returns the digest and the record of the API key that has sent a request, directly or through a login to the web
-/// console. It is the first API key whose record the request's preconditions, `compares`, refer to.
+/// console. Authentication has added a precondition on that record to `compares`, so this takes the first API key found
+/// there.
 fn find_creator(view: &View, compares: &[Compare]) -> Result<Option<(String, KeyRecord)>, ReadError> {
     let mut keys = compares.iter().filter_map(|compare| Key::from_bytes(compare.key.clone()).ok());
     let Some(key) = keys.find(|key| key.parts().resource == CREDENTIALS) else { return Ok(None) };
     Ok(typed_record(view, &key)?.map(|(record, _)| (key.parts().name.to_owned(), record)))
 }
 
-/// Whether a stored token will admit no more nodes. The tokens of a disabled tenant may become valid again.
+/// Whether a stored token has ended. The tokens of a disabled tenant have not, because they may work again once the
+/// tenant is enabled.
 fn has_ended(replica: &Replica, view: &View, cluster: &Cluster, key: &Key) -> Result<bool, Problem> {
     let digest = Digest::from_hex(key.parts().name).ok_or_else(|| refuse::internal("the digest of a join token"))?;
     if find_usable_join_token(replica, view, cluster, &digest)?.is_some() {
@@ -132,7 +138,7 @@ fn has_ended(replica: &Replica, view: &View, cluster: &Cluster, key: &Key) -> Re
     Ok(!tenant.disabled)
 }
 
-/// If the cluster has its maximum of tokens, returns the deletions of ended tokens that make room for a new one.
+/// If the cluster has `TOKENS_MAX` tokens, returns operations that delete ended tokens, to make room for a new one.
 fn make_room(replica: &Replica, view: &View, cluster: &Cluster) -> Result<Vec<Op>, Problem> {
     let stored = view.revisions(&build_prefix(&cluster.id)?)?;
     if stored.len() < TOKENS_MAX || !replica.is_active(Feature::RevocableJoinTokens) {

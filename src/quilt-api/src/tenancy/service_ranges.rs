@@ -12,8 +12,8 @@ use crate::response::refuse::{self, clip};
 
 const FIELD: &str = "service_cidr";
 
-/// Validates the `wanted` range, or returns the default. Only the default may overlap the Pod CIDR `pods`, which
-/// clients of earlier releases rely on.
+/// Validates the `wanted` range, or returns the default. A wanted range must not overlap the Pod CIDR `pods`. The
+/// default may, because clients of earlier releases rely on that.
 pub(crate) async fn choose_range(call: &Call<'_>, wanted: Option<&str>, pods: Ipv4Block) -> Result<String, Problem> {
     let Some(text) = wanted else { return Ok(SERVICE_CIDR.to_owned()) };
 

@@ -1,5 +1,6 @@
-//! Tests that writes of both APIs wait for an admission reviewer (a webhook or a policy), and store what it has
-//! answered. A *question* asks the reviewer about one object in one *phase*, which is mutation or validation.
+//! Tests that writes through the Quilt API and the Kubernetes API wait for an admission reviewer (a webhook or a
+//! policy), and store what it has answered. A *question* asks the reviewer about one object in one *phase*, which is
+//! mutation or validation. A *manifest* is a text with several objects that are applied in one transaction.
 
 use std::sync::Arc;
 
@@ -121,7 +122,8 @@ async fn the_quilt_api_waits_for_a_reviewer() {
     assert_eq!(world.stamped(WORKLOADS).await, 1);
 }
 
-/// All objects of a manifest are asked about together, and one refusal keeps all of them from being stored.
+/// The reviewer gets the questions about all objects of a manifest in one call. If it refuses one object, none is
+/// stored.
 #[tokio::test]
 async fn a_manifest_is_reviewed_as_a_whole() {
     let world = World::start().await;
@@ -144,7 +146,8 @@ async fn a_manifest_is_reviewed_as_a_whole() {
     assert_eq!(world.take_rounds(), [3, 3]);
 }
 
-/// A policy acts from the next manifest on, and sees the labels of a Namespace that comes with the object.
+/// An admission policy that one manifest creates applies to later manifests. It sees the labels of a Namespace that is
+/// created by the same manifest as the reviewed object.
 #[tokio::test]
 async fn policies_review_manifests() {
     let plane = Plane::start().await;

@@ -1,4 +1,4 @@
-//! Tests the audit events that whole requests to both APIs produce.
+//! Tests the audit events that requests to the Quilt API and the Kubernetes API produce.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -79,7 +79,8 @@ impl AuditedServer {
     }
 }
 
-/// An event says who did what, from where, when and with what outcome, and has the id that the client got.
+/// An event says who did what, from where, when and with what outcome. Its id is the one in the response's `Audit-ID`
+/// header.
 #[tokio::test]
 async fn events_have_upstreams_form() {
     let policy = "apiVersion: audit.k8s.io/v1\nkind: Policy\nomitStages: [RequestReceived]\nrules: [{level: Metadata}]";
@@ -301,8 +302,8 @@ async fn secrets_are_never_recorded() {
     }
 }
 
-/// Events that find the queue full are lost and counted. In the strict mode, requests are refused while events cannot
-/// be written, except for health checks.
+/// Events are queued for the audit log. If the queue is full, further events are lost and counted. In the mode
+/// `BlockingStrict`, requests other than health checks are refused while the log cannot be written.
 #[tokio::test]
 async fn a_failing_log_is_the_operators_choice() {
     for (mode, status) in [(Mode::Batch, 200), (Mode::Blocking, 200), (Mode::BlockingStrict, 503)] {

@@ -154,7 +154,8 @@ async fn bodies_are_read_as_people_save_them() {
     }
 }
 
-/// A failed registration of a node does not use up the join token. The token is checked before the body.
+/// A failed registration of a node does not use up the *join token*, the credential that it is sent with. The token is
+/// checked before the body.
 #[tokio::test]
 async fn failed_registrations_use_up_nothing() {
     let plane = Plane::start().await;

@@ -84,7 +84,8 @@ async fn every_route_that_stores_something_is_bound() {
     plane.try_register("default", &join_token, super::registration("late")).await.refused(403, "BUDGET_EXCEEDED");
 
     let headers = [("X-Api-Key", plane.key.as_str()), ("Idempotency-Key", "k")];
-    // The 404 of this request would be recorded for its idempotency key, and that record counts against the budget too.
+    // This request would get a 404, but that reply has to be stored for its idempotency key, and the budget has no room
+    // for it.
     plane.send("POST", "/api/clusters/none/reconcile", &headers, "").await.refused(403, "BUDGET_EXCEEDED");
 
     plane.ready(&node).await;

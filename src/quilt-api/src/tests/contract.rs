@@ -1,5 +1,5 @@
-//! Compares every request and answer of the tests with the OpenAPI document. An undocumented field, status, header or
-//! error code fails the test that meets it, and so does a documented field that is missing.
+//! Compares every request and answer in this crate's tests with the API's OpenAPI document. A test fails if it gets an
+//! undocumented field, status, header or error code, or if a documented field is missing.
 
 use std::sync::LazyLock;
 
@@ -204,8 +204,8 @@ async fn every_operation_is_served() {
     }
 }
 
-/// Every field of a heartbeat has an effect. Other handlers destructure their request, so for them the compiler finds a
-/// field that nothing reads.
+/// Every field of a heartbeat has an effect. Only heartbeats need this test: the other handlers destructure their
+/// request, so the compiler finds a field that they do not read.
 #[tokio::test]
 async fn every_field_of_a_heartbeat_changes_the_node() {
     const NOT_STORED: [&str; 2] = ["metrics", "usage"];

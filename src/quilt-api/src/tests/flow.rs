@@ -213,7 +213,8 @@ async fn credentials_are_limited_to_their_routes() {
     let acme = plane.operator("POST", "/api/admin/tenants", json!({"name": "acme"})).await.expect(201);
     let acme = acme["api_key"].as_str().expect("key").to_owned();
 
-    // API keys are invalid on routes for agents, and node tokens on other routes and for other nodes.
+    // API keys are invalid on the routes for agents. A node's token is invalid on all other routes, and on the routes
+    // of other nodes.
     plane.send("GET", &node.path("placements"), &[("X-Api-Key", &plane.key)], "").await.refused(401, "UNAUTHORIZED");
     plane.send("GET", "/api/clusters", &[("X-Quilt-Node-Token", &node.token)], "").await.refused(401, "UNAUTHORIZED");
     plane

@@ -51,8 +51,9 @@ fn joined(body: &Value) -> Joined {
     }
 }
 
-/// On every route, a repeated POST changes nothing and gets the same reply, including secrets, even if the first
-/// request used up its token. With another body it is refused.
+/// On every route, a repeated POST changes nothing and gets the same reply, including secrets. That holds even if the
+/// first request used up its own credential, as the registration of a node does. A repetition with another body is
+/// refused.
 #[tokio::test]
 async fn every_post_can_be_repeated() {
     let plane = Plane::start().await;
@@ -114,7 +115,8 @@ async fn every_post_can_be_repeated() {
     send_twice(Post::new(node.path("deregister"), by_node, json!({})), "k").await;
     plane.agent(&node, "POST", "deregister", Value::Null).await.refused(401, "UNAUTHORIZED");
 
-    // Used tokens are not valid for other requests, and the state contains no secret in plain text.
+    // The token of the deregistered node is not valid for a new request, and the state contains no secret in plain
+    // text.
     let other = Post::new(node.path("heartbeat"), by_node, json!({"state": "ready"}));
     other.send(&plane, "new").await.refused(401, "UNAUTHORIZED");
 

@@ -1,5 +1,5 @@
-//! Tests that join tokens are listed, revoked and limited in number, and become invalid when the API key that has
-//! created them is revoked.
+//! Tests *join tokens*, the credentials with which nodes register. They can be listed and revoked, their number is
+//! limited, and they become invalid when the API key that has created them is revoked.
 
 use quilt_kube_api::access::authn::secret::Digest;
 use quilt_kube_api::access::authn::token::internal;
@@ -31,7 +31,7 @@ async fn create_with_new_key(plane: &Plane) -> (Value, String) {
     (token.expect(201), text(&key["key_id"]).to_owned())
 }
 
-/// Stores the tokens `qj_0` and so on for ten minutes, as release 0.4.0 did.
+/// Stores `count` tokens, `qj_0` and so on, in the format of release 0.4.0. They are valid for ten minutes.
 async fn store_earlier_tokens(plane: &Plane, count: usize) {
     let put = |number: usize| {
         let key =

@@ -36,7 +36,7 @@ enum Client {
     Kubelet,
 }
 
-/// A tenant's cluster with four subnets.
+/// A tenant's cluster whose Pod CIDR has room for the subnets of four nodes.
 struct World {
     plane: Plane,
     server: Server,
@@ -324,8 +324,8 @@ async fn nodes_that_join_at_once_get_different_subnets() {
     assert_eq!(subnets.len(), 100);
 }
 
-/// The leader gives a subnet to a Node that an earlier release has stored without one. It may reuse the subnet of a
-/// Node that was deleted directly in the store, as a controller deletes it.
+/// The leader gives a subnet to a Node that an earlier release has stored without one. For that it may reuse the subnet
+/// of a Node that was deleted directly in the store and not through the API, as controllers delete objects.
 #[tokio::test]
 async fn the_leader_corrects_subnets() {
     let world = World::start().await;

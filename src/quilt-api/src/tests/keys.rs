@@ -1,4 +1,5 @@
-//! Tests API keys with a role, a cluster or an expiry: how they are created, and what they give access to on both APIs.
+//! Tests API keys with a role, a cluster or an expiry: how they are created, and what they give access to on the Quilt
+//! API and the Kubernetes API.
 
 mod printed_expiry;
 mod short_lived;
@@ -89,7 +90,7 @@ async fn roles_count_on_both_apis() {
     }
 }
 
-/// A key can grant a role that the same manifest creates.
+/// With a key, a client can apply one manifest that creates both a Role and a RoleBinding for it.
 #[tokio::test]
 async fn a_manifest_with_a_role_and_its_binding() {
     let plane = Plane::start().await;

@@ -31,8 +31,8 @@ async fn make_key(plane: &Plane, role: &str) -> String {
     made.expect(201)["api_key"].as_str().expect("a key").to_owned()
 }
 
-/// Each key of a tenant has its own budgets. Every counted answer shows what is left, errors included, and the request
-/// beyond the limit gets the time after which it can succeed.
+/// Each key of a tenant has its own budgets. The answer to every counted request, even an error, shows how much of the
+/// budget is left. A request beyond the limit is told when to retry.
 #[tokio::test]
 async fn each_key_has_budgets() {
     let plane = limited(Settings { get: 3, ..Settings::for_new_control_plane() }).await;
@@ -123,9 +123,9 @@ async fn nodes_have_the_budget_of_kubelets() {
     assert_eq!(remaining(&peers), Some("9999"));
 }
 
-/// When a new control plane creates its first tenant, it also stores its rate limits and a restriction: it connects to
-/// tenants' nodes only in networks that an operator has named. An existing control plane, which has that tenant
-/// already, gets neither when it is upgraded.
+/// When a new control plane creates its first tenant, it also stores its rate limits and a restriction: that it
+/// connects to tenants' nodes only in networks that an operator has named. An existing control plane has that tenant
+/// already, so an upgrade stores neither.
 #[tokio::test]
 async fn existing_control_planes_get_no_limits() {
     let plane = Plane::start().await;

@@ -1,6 +1,7 @@
-//! Tests manifests: what an apply stores, what a diff announces before it, and what is refused. Requests alternate
-//! between two API servers with the same state. An *application* is the named set of objects that were applied
-//! together.
+//! Tests *manifests*, texts with Kubernetes objects that are applied in one transaction: what an apply stores, what a
+//! diff announces before it, and what is refused. Requests alternate between two API servers with the same state. An
+//! *application* is the named set of objects that were applied together. The *report* of a diff or an apply lists its
+//! changes, warnings and errors.
 
 mod export;
 mod pod_security;
@@ -158,8 +159,8 @@ kind: Namespace
 metadata: {name: shop}
 "#;
 
-/// A manifest is stored as a whole, although its namespace comes last. Applied again it changes nothing, not even after
-/// defaults and addresses were added.
+/// A manifest is stored as a whole, although its Namespace comes after the objects in it. Applying it again changes
+/// nothing, although the server has added defaults and addresses to the objects.
 #[tokio::test]
 async fn a_manifest_is_applied_once() {
     let world = World::start().await;
@@ -470,8 +471,8 @@ async fn applications_own_their_objects() {
     assert_eq!(codes(&world.apply(&typo, json!({})).await["warnings"]), ["UNKNOWN_FIELD"]);
 }
 
-/// Only a request with `prune` deletes what the manifest lacks: not objects of other applications, not what controllers
-/// made, and not what cannot be deleted.
+/// Only a request with `prune` deletes the application's objects that the manifest lacks. It spares objects of other
+/// applications, objects that controllers have made, and objects that cannot be deleted.
 #[tokio::test]
 async fn pruning_deletes_what_the_manifest_lacks() {
     let world = World::start().await;

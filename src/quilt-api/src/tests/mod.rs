@@ -175,7 +175,7 @@ impl Plane {
         Server::new(api(&self.replica), Vec::new())
     }
 
-    /// Sends a request, and compares it and its answer with the OpenAPI document.
+    /// Sends a request, and checks that the request and its answer conform to the API's OpenAPI document.
     pub(crate) async fn send(
         &self,
         method: &str,
@@ -386,7 +386,7 @@ fn text(body: &Value) -> String {
     if body.is_null() { String::new() } else { body.to_string() }
 }
 
-/// Serves heartbeats as the leader does, without timeouts.
+/// Answers the heartbeat requests that replicas send to the leader. Unlike a real leader, it never times a node out.
 fn serve_heartbeats(replica: &Replica) {
     let table: Arc<Mutex<BTreeMap<(String, String), u64>>> = Arc::default();
     let clock = replica.clone();

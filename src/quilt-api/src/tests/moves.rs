@@ -206,8 +206,8 @@ async fn kubernetes_clients_scale_and_cordon() {
     }
 }
 
-/// If an agent ends its Pods itself, the name of a deleted Pod is in use until the agent has reported the end. Otherwise
-/// two members of a StatefulSet with the same identity could run.
+/// An agent that registers with `pod_agent` stops deleted Pods and reports when they have ended. The name of a deleted
+/// Pod stays in use until that report. Otherwise two members of a StatefulSet with the same identity could run.
 #[tokio::test]
 async fn the_name_of_a_pod_is_free_after_its_end() {
     let running = Running::start(true).await;

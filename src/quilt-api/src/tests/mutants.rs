@@ -1,7 +1,8 @@
 //! Tests with planted bugs (mutants), which show that the checks would catch such a bug. A bug is planted by changing
 //! the real server's requests or responses, so that the product needs no switch for it.
 //!
-//! This file plants a bug into the joining of nodes, `urls` into authorization, and `watches` into watches.
+//! This file plants a bug into the registration of nodes, `urls` into authorization, and `watches` into watches. A node
+//! registers with a *join token*, which is valid for a limited number of *uses*.
 
 mod urls;
 mod watches;
@@ -55,8 +56,8 @@ async fn join_in_steps(plane: &Plane, cluster: &str, token: &str, node: Value) -
     admitted
 }
 
-/// Joins nodes concurrently through two replicas with one token. Returns the token's number of uses and the number of
-/// admitted nodes.
+/// Registers nodes concurrently with one token, through two API servers with the same state. Returns the token's number
+/// of uses and the number of nodes that were registered.
 async fn join_concurrently(seed: u64, join: impl AsyncFn(&Plane, &str, &str, Value) -> bool) -> (u64, u64) {
     let plane = Plane::start().await;
     let other = plane.other();

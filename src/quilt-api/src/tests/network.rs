@@ -220,7 +220,7 @@ async fn services_are_joined_with_their_slices() {
     assert_eq!(services["default/closed"]["source_ranges"], json!(["0.0.0.0/32"]));
 }
 
-/// A change wakes the long poll. Neither its response nor its cost depends on the other Services.
+/// A change of one Service ends a waiting poll. Neither the response nor the work for it depends on the other Services.
 #[tokio::test]
 async fn polls_get_only_what_has_changed() {
     let mut agent = Agent::start().await;
@@ -332,8 +332,8 @@ async fn every_waiting_node_is_woken() {
     assert_eq!(other.expect(200)["pods"], json!({"two": {}}));
 }
 
-/// Once nodes run a Pod network, a LoadBalancer Service no longer gets an address from the placeholder range
-/// `203.0.113.0/24`, since nothing would answer there.
+/// A LoadBalancer Service gets an address from the placeholder range `203.0.113.0/24` only as long as no node runs a
+/// real Pod network. On a real network, nothing would answer at such an address.
 #[tokio::test]
 async fn load_balancers_wait_for_the_addresses_of_nodes() {
     let agent = Agent::start().await;
@@ -389,7 +389,8 @@ async fn authors_of_endpoints_learn_which_are_left_out() {
     assert_eq!(create("after").await, (201, true));
 }
 
-/// The pull secret comes from the service account, and is created while the Pod waits.
+/// The Pod's pull secret is named by its service account, and is created only after the Pod, while the agent's poll
+/// waits.
 #[tokio::test]
 async fn pods_get_the_logins_of_their_pull_secrets() {
     let agent = Agent::start().await;

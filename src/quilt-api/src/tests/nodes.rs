@@ -1,4 +1,5 @@
-//! Tests nodes: concurrent registration, subnets, names, states, draining and peers.
+//! Tests nodes: concurrent registration, subnets, names, states, draining, and the list of a node's *peers* (the other
+//! nodes). A node registers with a token that is valid for a limited number of uses.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -165,7 +166,8 @@ async fn capital_letters_make_another_name() {
     }
 }
 
-/// An agent learns the SHA-256 of the current CA file from each response, and reports that of its own CA file.
+/// Each response to a heartbeat has the SHA-256 of the control plane's current CA file. In its heartbeats, an agent
+/// reports the SHA-256 of its own copy.
 #[tokio::test]
 async fn agents_report_their_ca() {
     let plane = Plane::start().await;
@@ -517,8 +519,8 @@ async fn leases_of_agents_show_the_last_heartbeat() {
     }
 }
 
-/// A label that Kubernetes does not let a kubelet set is refused. The heartbeat that carries the label still counts,
-/// and does not replace a label that a user has set.
+/// A label that Kubernetes does not let a kubelet set is refused. The rest of that heartbeat is still accepted, but
+/// does not replace a label that a user has set.
 #[tokio::test]
 async fn a_node_cannot_label_itself_into_pods() {
     let plane = Plane::start().await;

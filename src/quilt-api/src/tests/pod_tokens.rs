@@ -48,7 +48,7 @@ async fn agents_get_the_tokens_of_their_pods() {
     assert_eq!(tokens.len(), 2);
     plane.agent(&other, "POST", &path, json!({})).await.refused(404, "NOT_FOUND");
 
-    // The reply to a request with an idempotency key is recorded, but no token in plain text.
+    // The reply to a request with an idempotency key is stored, but the tokens in it are not stored in plain text.
     let headers = [("X-Quilt-Node-Token", node.token.as_str()), ("Idempotency-Key", "k")];
     let recorded = plane.send("POST", &node.path(&path), &headers, "{}").await.expect(200);
     assert_eq!(plane.send("POST", &node.path(&path), &headers, "{}").await.expect(200), recorded);

@@ -91,8 +91,9 @@ async fn write_in_deleted_cluster(now: bool) {
     assert_eq!(agent, Code::Unauthorized);
 }
 
-/// A write that conflicts with other writes in all of its 64 attempts is planned once more. If that planning fails, the
-/// client gets its error. Otherwise the client gets the same general error as when there is no leader.
+/// A write that conflicts with other writes in all of its 64 attempts is planned once more, to look for a specific
+/// error. If that planning fails, the client gets its error. Otherwise the client gets the same general error as when
+/// there is no leader.
 #[tokio::test]
 async fn the_last_conflict_gets_a_specific_error() {
     let plane = Plane::start().await;
@@ -155,8 +156,9 @@ fn a_stopped_replica_reports_no_outcome() {
     }
 }
 
-/// A rebalance asks the scheduler how many Pods to move. The controller of a large workload may write the workload's
-/// status during each such request, and that must not make the rebalance fail.
+/// A rebalance, which spreads a workload's Pods over the nodes again, asks the scheduler how many Pods to move. The
+/// controller of a large workload may write the workload's status during each such request, and that must not make the
+/// rebalance fail.
 #[tokio::test]
 async fn a_workload_whose_status_keeps_changing_is_rebalanced() {
     let plane = Plane::start().await;

@@ -259,7 +259,7 @@ fn wrongly_typed_values(kind: &str) -> Vec<Value> {
 struct World {
     plane: Plane,
     node: Joined,
-    /// A join token with five uses.
+    /// A *join token*, the credential with which nodes register. It is valid for five registrations (*uses*).
     join: String,
     /// The id and the API key of a second tenant.
     other_tenant: (String, String),
@@ -502,8 +502,8 @@ async fn values_out_of_range_are_refused() {
     world.plane.try_register(&world.node.cluster, &world.join, registration("6")).await.refused(401, "UNAUTHORIZED");
 }
 
-/// Names in use and missing objects are errors. That the objects in the path exist is checked before the ranges of the
-/// body's values.
+/// A name that is in use and a missing object are errors. The objects in the path are looked up before the ranges of
+/// the body's values are checked.
 #[tokio::test]
 async fn state_is_checked_last() {
     let world = World::start().await;

@@ -34,8 +34,8 @@ fn presented(token: &str, now_ms: u64) -> PresentedKeys {
     PresentedKeys::for_tenant(&headers, now_ms)
 }
 
-/// A token opens what the tenant's key opens, through every replica, and nothing else. Revoking the tokens of a tenant
-/// invalidates them at once, but neither its keys nor later tokens.
+/// On every replica, a token gives access to the same as the tenant's API key, and to nothing else. Revoking the tokens
+/// of a tenant invalidates them at once, but neither its API keys nor later tokens.
 #[tokio::test]
 async fn a_token_opens_the_clusters_of_its_tenant() {
     let plane = Plane::start().await;
@@ -107,7 +107,7 @@ async fn a_token_expires() {
 }
 
 /// A write that was authorized by a token cannot commit after the tenant was disabled, its tokens were revoked, or the
-/// signing key was deleted.
+/// key that has signed the token was deleted.
 #[tokio::test]
 async fn a_write_does_not_outlive_its_token() {
     let plane = Plane::start().await;
@@ -145,7 +145,8 @@ async fn a_write_does_not_outlive_its_token() {
     }
 }
 
-/// A repeated request gets the same token, although the token is not stored in plain text.
+/// A request that is repeated with the same `Idempotency-Key` gets the same token, although the token is not stored in
+/// plain text.
 #[tokio::test]
 async fn a_repeated_request_gets_the_same_token() {
     let plane = Plane::start().await;

@@ -1,5 +1,6 @@
-//! Tests deleted clusters and tenants. They are inaccessible at once, but their data is kept for a while, within
-//! bounds, so that an undelete brings them back as they were. Then their data is dropped.
+//! Tests deleted clusters and tenants. They are inaccessible at once, but their data is *kept* for a day, so that an
+//! undelete brings them back as they were. Then their data is dropped. The number and the size of a tenant's kept
+//! clusters are limited.
 
 use std::time::Duration;
 
@@ -263,8 +264,8 @@ async fn creating_and_deleting_in_a_loop_keeps_a_bounded_amount() {
 }
 
 /// An undelete races with the end of the day for which a deleted cluster is kept, and with a permanent deletion
-/// (`?now=true`). Whichever comes first, the cluster is either back with its data or gone with it. The sweep, which
-/// drops the data of deleted clusters, may act on any earlier state, as it does on a former leader.
+/// (`?now=true`). Whichever comes first, the cluster is either back with its data or gone with it. That also holds if
+/// the *sweep*, which drops the data of deleted clusters, acts on an outdated state, as it may on a former leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undelete_races_with_the_end_of_the_day_and_with_now() {
     let plane = &Plane::start().await;

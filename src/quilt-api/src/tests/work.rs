@@ -1,5 +1,6 @@
 //! Tests the cost of agents' requests, measured in parsed objects. The cost must depend on the Pods of the agent's
-//! node, not on the size of the cluster.
+//! node, not on the size of the cluster. An agent *polls* for the list of its Pods (*placements*), and *reports* the
+//! state of each.
 
 use std::time::Duration;
 
@@ -310,7 +311,7 @@ async fn repeated_heartbeats_read_no_object() {
     }
 }
 
-/// A poll for peers reads no Node but the agent's own, however many there are.
+/// A request for the list of the other nodes (*peers*) reads no Node but the agent's own, however many there are.
 #[tokio::test]
 async fn unchanged_peers_are_not_read_again() {
     let plane = Plane::start().await;

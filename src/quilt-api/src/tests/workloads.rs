@@ -111,7 +111,8 @@ async fn placements_have_the_ids_of_their_gpus() {
 /// to be unschedulable.
 #[tokio::test]
 async fn an_unschedulable_workload_does_not_wait() {
-    // The wait for the scheduler times out only after an hour, so an earlier response has not waited for the timeout.
+    // Make the request wait up to an hour for the scheduler. A response within a minute then proves that the wait has
+    // ended for another reason than its timeout.
     WAITS_UNTIL_DEADLINE.set(true);
     let plane = Plane::start().await.with_deadline(Duration::from_secs(3600));
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
@@ -329,7 +330,8 @@ async fn orphaned_pods_keep_running() {
     assert_eq!(terminating().await, false);
 }
 
-/// A long poll returns when the list changes, or with 304 after the timeout.
+/// An agent's request for its list of Pods can wait (a *long poll*). It returns when the list changes, or with 304
+/// after the timeout.
 #[tokio::test]
 async fn a_long_poll_returns_on_changes() {
     let plane = Plane::start().await;

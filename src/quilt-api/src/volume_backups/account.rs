@@ -1,9 +1,10 @@
 //! [`Account`]: the size of a tenant's volume backups, and whether its *budget* (the limit on that size) has room for
 //! another file.
 //!
-//! Nodes make the backups with restic, into an S3 bucket. A replica adds a file to the account before the file appears
-//! in the bucket. Only a measurement of the bucket and the deletion of a restic lock file lower the account. To prune
-//! old backups, restic has to write files first, so pruning may exceed the budget by a *reserve*.
+//! Nodes make the backups with restic, into an S3 bucket. A replica *charges* a file, which adds its size to the
+//! account, before the file appears in the bucket. Only two things lower the account: a *measurement*, which sums up
+//! the files in the bucket, and the deletion of a restic lock file (a *lock*), which *refunds* its charge. To prune old
+//! backups, restic has to write files first, so pruning may exceed the budget by a *reserve*.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -33,15 +34,15 @@ use crate::tenancy::deletion::record_key;
 
 /// A smaller file counts as this much, so that the budget also limits the number of files.
 const FILE_BYTES_MIN: i64 = 4 << 10;
-/// A lock of restic has about 200 bytes. With this limit, each counts as [`FILE_BYTES_MIN`].
+/// The maximum size of a lock. A real one has about 200 bytes. With this limit, each counts as [`FILE_BYTES_MIN`].
 pub(super) const LOCK_BYTES_MAX: usize = 4 << 10;
 /// The maximum number of locks of each tenant that a replica remembers.
 const LOCKS_MAX: usize = 256;
-/// A replica collects small files up to this total, or up to one part in [`UNRECORDED_PARTS`] of the budget, and adds
-/// them to the account in one write.
+/// To save writes, a replica sums up small files in memory, and adds them to the stored account together. It does so
+/// when their total reaches this size, or the budget divided by [`UNRECORDED_PARTS`].
 const UNRECORDED_BYTES_MAX: i64 = 1 << 20;
 const UNRECORDED_PARTS: i64 = 64;
-/// Pruning may exceed the budget by one part in this many, or by [`RESERVE_BYTES_MIN`].
+/// The reserve is the account's `baseline` divided by this number, but at least [`RESERVE_BYTES_MIN`].
 const RESERVE_PARTS: i64 = 8;
 const RESERVE_BYTES_MIN: i64 = 2 << 20;
 
@@ -51,9 +52,9 @@ pub(super) struct Account {
     bytes: i64,
     /// The sum of all files that were ever added.
     added_bytes: i64,
-    /// The size when a file first went beyond the budget, or the lowest size since. The reserve is counted from this
-    /// size and not from the budget. Otherwise a tenant whose budget was lowered far below its size would have no
-    /// reserve left, and could not prune.
+    /// The size of the account when a file first took it beyond the budget, or the lowest size since. The reserve is
+    /// counted from this size and not from the budget. Otherwise a tenant whose budget was lowered far below the size
+    /// of its backups would have no reserve left, and could not prune.
     baseline: Option<i64>,
     /// When the bucket was last measured, in Unix milliseconds.
     pub(super) measured_at_ms: Option<u64>,
@@ -87,7 +88,7 @@ impl Account {
         Ok(found.map(|(account, _)| account).unwrap_or_default())
     }
 
-    /// Plans to replace the account that `view` has with this one.
+    /// Returns the transaction that replaces the account that `view` has with this one.
     fn plan_write(self, view: &View, tenant: &str) -> Result<Change<()>, Problem> {
         let key = record_key(BACKUP_ACCOUNTS, "", tenant)?;
         let unchanged = Compare::at(&key, view.revision_of(&key)?.unwrap_or(Revision::ZERO));
@@ -154,8 +155,8 @@ impl NewFile<'_> {
     }
 }
 
-/// The bytes of small files that this replica has not added to the account of each tenant yet. Each tenant has a mutex,
-/// which keeps its uploads from competing for the stored account.
+/// For each tenant, the bytes of small files that this replica has not added to the stored account yet. Each tenant has
+/// a mutex, so that its uploads update the stored account one at a time and do not conflict.
 #[derive(Clone, Default)]
 pub(crate) struct UnrecordedBytes(Arc<Mutex<HashMap<String, Arc<tokio::sync::Mutex<LocalAccount>>>>>);
 
@@ -238,7 +239,7 @@ pub(super) async fn adjust(api: &Api, tenant: &str, bytes: i64) -> Result<(), Pr
     backup_records::commit(api, plan).await
 }
 
-/// Sets the account of a tenant to what the bucket has.
+/// Sets the account of a tenant to the total size of its files in the bucket.
 pub(super) async fn measure(
     api: &Api,
     store: &dyn BackupStore,
@@ -263,15 +264,16 @@ pub(super) async fn measure(
         measured += bytes;
     }
 
-    // The first measurement assumes that files which are missing from the account are older than budgets, and such
-    // files can exempt the tenant from its limit (see `exempt_earlier_backups`). But after a restore of the control
-    // plane, the restored account also lacks the files that were added since the control plane was backed up. So the
-    // tenant gets no exemption if the bucket has a note that an earlier *epoch* (this control plane before a restore)
-    // has had the tenant: a budget applied there already.
+    // On a tenant's first measurement, files that the account lacks are taken for backups from before budgets existed.
+    // If they are large, the tenant is exempted from the default budget (see `exempt_earlier_backups`). That conclusion
+    // is wrong after a restore of the control plane, because the restored account also lacks the files that were added
+    // since the control plane was backed up. So look for a file in the bucket which says that an earlier *epoch* (this
+    // control plane before a restore) has had the tenant. If there is one, a budget has applied already, and the tenant
+    // gets no exemption.
     let had_budget = notes::list_epochs(store, tenant).await?.iter().any(|other| *other < epoch);
     let plan = |view: &View| {
         let account = Account::read(view, tenant)?;
-        // The listing of the bucket may lack the files that were added while it was read.
+        // The listing of the bucket may lack the files that were charged while it was read, so add those.
         let bytes = measured + (account.added_bytes - before.added_bytes).max(0);
         let mut change = Account { bytes, measured_at_ms: Some(now_ms), ..account }.plan_write(view, tenant)?;
         if account.measured_at_ms.is_none() && !had_budget {
@@ -282,7 +284,8 @@ pub(super) async fn measure(
     backup_records::commit(api, plan).await
 }
 
-/// Removes the default limit of a tenant whose backups from before budgets existed take more than half of it.
+/// Gives a tenant an unlimited budget if it has the default budget, and its backups from before budgets existed take
+/// more than half of that.
 fn exempt_earlier_backups(view: &View, tenant: &str, bytes: i64, change: &mut Change<()>) -> Result<(), Problem> {
     let (mut policy, unchanged) = policies::read(view, tenant)?;
     let is_tight = policy.budget_of(tenant).backup_bytes.is_some_and(|allowed| allowed >= 0 && bytes > allowed / 2);

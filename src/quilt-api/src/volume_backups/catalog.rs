@@ -1,6 +1,6 @@
 //! The *catalog*: the time, size and consistency of each volume backup (a *snapshot*, in restic's terms). Each
-//! PersistentVolumeClaim has a restic *repository* in an S3 bucket. The catalog is stored there too, so it outlives the
-//! replicated state and moves with the repositories.
+//! PersistentVolumeClaim has a restic *repository* in an S3 bucket. The catalog is stored there too, so it survives the
+//! loss of the replicated state, and is copied along with the repositories.
 //!
 //! An [`Entry`] is encoded in the path of an empty file, so one listing of a directory describes all backups of a
 //! claim.
@@ -89,8 +89,8 @@ pub(super) async fn list_snapshots(store: &dyn BackupStore, parents: Vec<String>
     Ok(snapshots)
 }
 
-/// Reads the result of the repository's last verification. A missing or invalid file gives the default, which says
-/// nothing.
+/// Reads the result of the repository's last verification, which a node has stored there. A missing or invalid file
+/// gives the default, in which no backup is verified or damaged.
 pub(super) async fn read_check(store: &dyn BackupStore, repository: &str) -> Result<RepositoryCheck, Problem> {
     let text = read_text(store, format!("{repository}/{CHECK_FILE}")).await?;
     Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())

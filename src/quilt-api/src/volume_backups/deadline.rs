@@ -1,5 +1,6 @@
-//! [`WatchedClaim`]: computes when the backup of one PersistentVolumeClaim is overdue, for the alarm about claims at
-//! risk. Times are Unix seconds.
+//! [`WatchedClaim`]: computes when the backup of one PersistentVolumeClaim is overdue. That raises an alarm for the
+//! operator, as does a failed verification of the claim's backups. In both cases the claim is *at risk*. Times are Unix
+//! seconds.
 
 use quilt_api_types::volume_backups::{Outcome, VolumeStatus};
 use quilt_kube_api::http::problem::Problem;
@@ -14,10 +15,10 @@ use crate::response::refuse::clip;
 
 /// A backup is overdue after two periods of its schedule plus this time.
 const SLACK_SECS: u64 = 30;
-/// After an outage of the control plane, nodes have at most this time to catch up.
+/// After an outage of the control plane, nodes get at most this time to make the backups that they have missed.
 const CATCH_UP_SECS: u64 = 900;
-/// A backup that is further in the future than this was dated by a wrong clock, and would hide the absence of later
-/// backups.
+/// A backup whose time is further in the future than this is ignored. It was dated by a wrong clock, and would hide the
+/// absence of later backups.
 const CLOCK_ERROR_SECS: u64 = 300;
 /// The agents of these releases create the directory of a volume without recording that in the PersistentVolume.
 const RELEASES_WITHOUT_MARKS: [&str; 3] = ["quilt-agent/0.1.", "quilt-agent/0.2.", "quilt-agent/0.3."];
@@ -81,7 +82,8 @@ impl WatchedClaim {
         self.excused_until = if earlier.age_limit == self.age_limit {
             earlier.excused_until
         } else {
-            // A changed period raises no alarm at once, and does not put off an alarm that was coming.
+            // The period has changed. Give the claim a full `limit` from now, so that the change raises no alarm at
+            // once. But keep an earlier deadline, so that the change does not put off an alarm that was coming.
             earlier.find_deadline().map_or(after_limit, |deadline| deadline.min(after_limit))
         };
     }
@@ -99,8 +101,8 @@ impl WatchedClaim {
         Some(self.unprotected_since().saturating_add(self.age_limit?).max(self.excused_until))
     }
 
-    /// Whether the backup is overdue. The control plane has been available since `served_since`. An outage before that
-    /// gives the node time to catch up, unless its last backup has failed.
+    /// Whether the backup is overdue. The control plane has been available since `served_since`. It may have been down
+    /// before that, so the node first gets some time to make the backup, unless its last backup has failed.
     pub(super) fn is_overdue(&self, served_since: u64, now: u64) -> bool {
         let Some((limit, deadline)) = self.age_limit.zip(self.find_deadline()) else { return false };
         let has_had_time = now > served_since + limit.min(CATCH_UP_SECS);

@@ -4,12 +4,12 @@
 //!
 //! ```text
 //! CLUSTER/NAMESPACE/.owner                 lines `UID EPOCH`: the first namespace with this name that had backups
-//! CLUSTER/NAMESPACE/.owner.EPOCH           the owner that this epoch presumes for a directory of release 0.4.0
+//! CLUSTER/NAMESPACE/.owner.EPOCH           for a directory of release 0.4.0: the uid that this epoch takes as owner
 //! CLUSTER/NAMESPACE/CLAIM/FILE             a repository of that namespace
 //! CLUSTER/NAMESPACE_UID/CLAIM/FILE         a repository of a later namespace with the same name
 //! CLUSTER/DIRECTORY/CLAIM/trash/DAY/FILE   a file that a node has deleted, by the day since 1970
 //! CLUSTER/DIRECTORY/CLAIM/catalog/ID/...   a backup's entry in the catalog; moves to the trash with the backup
-//! CLUSTER/DIRECTORY/CLAIM/check            what the node has last found out about the repository
+//! CLUSTER/DIRECTORY/CLAIM/check            the result of the node's last verification of the repository
 //! .tenants/TENANT/EPOCH                    the last day on which a control plane in this epoch had the tenant
 //! .tenants/TENANT/inactive                 the last day on which the tenant was disabled or deleted in any epoch
 //! ```
@@ -54,7 +54,7 @@ impl Day {
     }
 }
 
-/// Returns the name of the namespace whose repositories a directory has.
+/// Returns the namespace's name from the name of a directory, `NAMESPACE` or `NAMESPACE_UID`.
 pub(super) fn namespace_name(directory: &str) -> &str {
     directory.split('_').next().unwrap_or_default()
 }

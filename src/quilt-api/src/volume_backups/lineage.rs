@@ -1,7 +1,9 @@
-//! [`Lineage`]: the epochs that the replicated state has been in. The *epoch* of a control plane changes with each
-//! restore, and a restored state has the epochs of its backup. Each volume backup in the S3 bucket records the epoch
-//! that made it. Any epoch there that is not in the lineage is a copy of this control plane, or a branch that a restore
-//! has left behind.
+//! [`Lineage`]: the epochs that the replicated state has been in. The *epoch* of a control plane is a number that
+//! changes with each restore. A restored state inherits the lineage of the state that was backed up.
+//!
+//! Each volume backup in the S3 bucket records the epoch that made it. A backup with an epoch outside the lineage was
+//! made by a *copy*: another control plane that was restored from the same history, or a continuation of that history
+//! which a restore has abandoned.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,7 +30,7 @@ impl Lineage {
         Ok(Self(epochs))
     }
 
-    /// Adds the own epoch to the state, so that control planes which are restored from it inherit the epoch.
+    /// Adds the current epoch to the stored list, so that control planes which are restored from this state inherit it.
     pub(super) async fn record(api: &Api, own_epoch: u64) -> Result<(), Problem> {
         if Self::read(&api.replica.own_view(), 0)?.0.contains(&own_epoch) {
             return Ok(());

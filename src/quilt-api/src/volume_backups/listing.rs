@@ -1,5 +1,5 @@
 //! `GET /api/clusters/{c}/volume-backups` and `.../password`: lists the volume backups of a cluster, and shows what
-//! restic needs to read them.
+//! restic needs to read them. Nodes make the backups with restic, into an S3 bucket.
 
 use std::collections::HashSet;
 
@@ -57,7 +57,7 @@ pub(crate) async fn list(
             let mut snapshots = list_snapshots(store, vec![repository.path.clone()]).await?;
             if wants_deleted {
                 // The trash is where the bucket keeps deleted files. A backup that was undeleted may still have its
-                // copy there.
+                // copy there, so leave out the backups that also exist outside the trash.
                 let mut deleted = list_snapshots(store, list_trash(store, &repository.path).await?).await?;
                 deleted.retain(|id, _| !snapshots.contains_key(id));
                 snapshots = deleted;

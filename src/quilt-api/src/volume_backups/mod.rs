@@ -12,7 +12,7 @@
 //! | `tasks` | the routes on which a node waits for work, and reports on it |
 //! | `restic` | restic's REST protocol, for the repositories that a node may use |
 //! | `transfer` | streams files within limited memory |
-//! | `account` | counts files against the tenant's budget |
+//! | `account` | counts files against the limit on the size of a tenant's backups |
 //! | `catalog` | records the time, size and consistency of each backup |
 //! | `snapshots` | decrypts restic's own files, for backups of release 0.4.0 |
 //! | `selection` | authorizes a user, and finds the repositories that a request names |
@@ -23,7 +23,7 @@
 //! | `deadline` | computes when the backup of one claim is overdue |
 //! | `owners` | decides which of several namespaces with the same name owns a directory |
 //! | `lineage` | the epochs from which this control plane descends |
-//! | `notes` | files by which control planes with the same bucket keep each other from deleting |
+//! | `notes` | files by which control planes that share a bucket keep each other from deleting backups |
 
 pub(crate) mod account;
 mod catalog;
@@ -91,7 +91,7 @@ pub struct StoreKeys {
     /// The secret from which the passwords of repositories and the signatures that permit reading them are derived. It
     /// never changes.
     pub secret: Vec<u8>,
-    /// Whether this control plane only restores from the bucket.
+    /// Whether this control plane may only restore volumes from the bucket, and not write to it.
     pub is_read_only: bool,
 }
 
@@ -113,8 +113,8 @@ impl StoreKeys {
     }
 
     /// Returns a *grant*: a signature that lets the cluster `reader` read a repository. A repository is in a directory
-    /// of the bucket that is named `NAMESPACE` or `NAMESPACE_UID`. In the second case, that name is appended to the
-    /// signature.
+    /// of the bucket that is named `NAMESPACE`, or `NAMESPACE_UID` for a later namespace with the same name. In the
+    /// second case, the directory's name is appended to the signature.
     fn derive_grant(&self, repository: &SelectedRepository, reader: &str) -> String {
         let SelectedRepository { path, directory, .. } = repository;
         let signature = hex::encode(hmac::sign(&self.key(), format!("grant {path} {reader}").as_bytes()));

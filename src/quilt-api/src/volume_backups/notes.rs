@@ -1,4 +1,5 @@
-//! [`Note`]: small files in the bucket by which control planes keep each other from deleting volume backups.
+//! [`Note`]: small files in the S3 bucket of volume backups, by which control planes that share the bucket keep each
+//! other from deleting backups.
 //!
 //! A restored control plane has the tenants and the bucket of its original, in a new *epoch*, and both may run. A note
 //! can prevent a deletion, but its absence alone never permits one: a control plane of release 0.4.0 may use the

@@ -1,8 +1,9 @@
-//! [`ClaimSurvey`]: finds the PersistentVolumeClaims that lack a good backup. It reads only the replicated state, so no
-//! failure of a node or of the bucket can hide such a claim.
+//! [`ClaimSurvey`]: finds the PersistentVolumeClaims that are *at risk*: their backup is overdue, or their backups have
+//! failed verification. It reads only the replicated state, so no failure of a node or of the S3 bucket that holds the
+//! backups can hide such a claim.
 //!
-//! Every replica keeps a survey, so that a new leader knows since when each claim has been waiting. Each run of the
-//! survey, a *round*, reads a claim again only if the claim, its volume or a StorageClass has changed.
+//! Every replica keeps a survey, so that a new leader knows since when each claim has been waiting for a backup. Each
+//! run of the survey, a *round*, reads a claim again only if the claim, its volume or a StorageClass has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,14 +19,14 @@ use super::deadline::WatchedClaim;
 use super::tasks::CLASSES;
 use crate::tenancy::deletion::kept;
 
-/// The maximum number of claims that a report names.
+/// The maximum number of claims at risk that the result of a round names as examples.
 const EXAMPLES_MAX: usize = 5;
-/// If a cluster has more changes, all its claims are read instead.
+/// The maximum number of changes of a cluster that are looked up. If it has more, all its claims are read instead.
 const CHANGES_MAX: usize = 20_000;
 
 /// The state of the backups of the claims in all clusters of active tenants. Its times are Unix seconds.
 pub struct ClaimSurvey {
-    /// How long a round reads the claims of one cluster. The next round continues there.
+    /// How long a round reads the claims of one cluster. The next round continues with those that are left.
     time_per_cluster: Duration,
     /// The revision at which the clusters were listed.
     listed_at: Option<Revision>,
@@ -41,10 +42,10 @@ struct ClusterSurvey {
     queue: Vec<Key>,
     queued_upto: Option<Revision>,
     queued_at: u64,
-    /// All changes up to this time are read. The ages of backups are computed at this time and not now, since the
-    /// report of a later backup may still be unread in the queue.
+    /// All changes up to this time have been read. The ages of backups are computed as of this time and not as of now,
+    /// since the change that records a later backup may still be unread in the queue.
     complete_at: Option<u64>,
-    /// Since this time, the cluster's nodes could report without a break.
+    /// Since this time, the control plane has been available to the cluster's nodes without an outage.
     served_since: u64,
 }
 
@@ -54,7 +55,8 @@ impl ClaimSurvey {
         Self { time_per_cluster, listed_at: None, clusters: BTreeMap::new() }
     }
 
-    /// Gives all nodes time to catch up, after the control plane was not available until `now`.
+    /// Notes that the control plane was not available until `now`. Nodes then get time to make the backups that they
+    /// have missed.
     pub fn note_outage(&mut self, now: u64) {
         for cluster in self.clusters.values_mut() {
             cluster.served_since = now;
@@ -215,7 +217,8 @@ impl ClusterSurvey {
     }
 }
 
-/// Returns the objects of a kind that were written after a revision, or `None` if the history cannot say.
+/// Returns the keys of the objects of a kind that were written after a revision. `None` if the store's history of
+/// changes does not reach back that far, or has too many.
 fn list_written_keys(
     view: &View,
     kind: &ResourceKind,

@@ -1,11 +1,12 @@
 //! [`Owners`]: decides which namespace owns the directory `CLUSTER/NAME` in the S3 bucket of volume backups. The
 //! directory has a restic *repository* for each PersistentVolumeClaim. A namespace can be deleted and created again
-//! with the same name. Only the first one owns that directory, and later ones get `NAME_UID`.
+//! with the same name. Only the first namespace called `NAME` owns that directory, and later ones get
+//! `CLUSTER/NAME_UID`.
 //!
-//! The leader can *presume* an owner for a directory from the namespaces in its state. The state of a restored control
-//! plane may be out of date, so a presumed owner is valid only in that control plane's *epoch* (the time between two
-//! restores). When a node stores a file, that *confirms* the owner for later epochs too. The control plane of an
-//! earlier epoch may still run, and can confirm a second owner.
+//! For a directory without a recorded owner, the leader *presumes* that the namespace which now has that name is the
+//! owner. The state of a restored control plane may be out of date, so a presumed owner is valid only in that control
+//! plane's *epoch* (the time between two restores). When a node stores a file, that *confirms* the owner for later
+//! epochs too. The control plane of an earlier epoch may still run, and can confirm a second owner.
 
 use quilt_kube_api::http::problem::Problem;
 

@@ -14,7 +14,8 @@ use crate::response::refuse::clip;
 const KEEP: &str = "volumes.quilt.sh/backup-keep";
 const KEEP_DAILY: &str = "volumes.quilt.sh/backup-keep-daily";
 const KEEP_WEEKLY: &str = "volumes.quilt.sh/backup-keep-weekly";
-/// The shortest period. A backup starts restic at least once, which takes about a second.
+/// The shortest interval between two scheduled backups. A backup starts restic at least once, which takes about a
+/// second.
 const EVERY_SECS_MIN: u64 = 10;
 /// The delay after a failed backup, and before the first backup of a new volume, which is empty at first.
 const RETRY_SECS: u64 = 300;
@@ -79,7 +80,8 @@ impl Policy {
         self.every_secs.is_some() || self.request.is_some()
     }
 
-    /// Returns when the next task is due, and that task without the names of its volume. Times are Unix seconds.
+    /// Returns when the next task is due, and that task. The caller fills in the fields that name the volume. Times are
+    /// Unix seconds.
     pub(super) fn plan(&self, status: &VolumeStatus, created_at: u64, now: u64) -> Option<(u64, BackupTask)> {
         let task = |verb, part: String| BackupTask {
             verb,
@@ -91,21 +93,22 @@ impl Policy {
         let whole = || "1/1".to_owned();
 
         if let Some((verb, request)) = &self.request {
-            // A node gets its tasks in the order in which they became due. A task that a user has requested is due at
-            // the time when the claim's last requested task ended. So a series of requests cannot keep the node's other
-            // claims waiting, whose tasks have been due for longer.
+            // A task that a user has requested is due at the time when the claim's previous requested task ended. A
+            // node gets its tasks in the order in which they became due. So a series of requests cannot hold up the
+            // node's other claims, whose tasks have been due for longer.
             let at = status.answer.as_ref().map_or(0, |(_, last)| last.at.min(now));
             return Some((at, BackupTask { request: Some(request.clone()), ..task(*verb, whole()) }));
         }
 
         let every = self.every_secs?;
-        // A time in the future comes from a clock that was wrong, and must not put off all backups until then.
+        // Treat a task as due at once if the time of the previous one is in the future. Such a time comes from a clock
+        // that was wrong, and must not put off all backups until then.
         let after = |at: u64, secs: u64| if at > now.saturating_add(RETRY_SECS) { 0 } else { at.saturating_add(secs) };
         let backup_at = match &status.backup {
             // A new error in the annotations is reported at once.
             last if self.error.is_some() && last.as_ref().map(|last| &last.message) != self.error.as_ref() => 0,
-            // After damage was found, the next backup is due within an hour. It repairs the repository, and reads all
-            // of it for that.
+            // After damage was found, the next backup is due within an hour, because that task also reads the whole
+            // repository and repairs it.
             Some(Outcome { at, .. }) if status.is_damaged => after(*at, every.min(MAINTENANCE_RETRY_SECS)),
             Some(Outcome { at, is_failed: false, .. }) => after(*at, every),
             Some(Outcome { at, .. }) => after(*at, every.min(RETRY_SECS)),

@@ -58,7 +58,7 @@ pub(crate) async fn undelete(
     let mut total = ChangedFiles::default();
     for repository in selection.require_repositories(call, store, &access).await? {
         let days = list_trash(store, &repository.path).await?;
-        // A file comes back after the files that it refers to.
+        // In this order, each file is restored after the files that it refers to.
         for kind in ["data", "index", CATALOG, "snapshots"] {
             for day in &days {
                 let bring_back = |path| undelete_file(store, path, day, &repository.path, today);
@@ -72,7 +72,7 @@ pub(crate) async fn undelete(
     {
         // The size of the tenant's backups is recorded in an *account*, which a measurement of the bucket overwrites. A
         // concurrent measurement may have missed the undeleted files, but it keeps what is added to the account while
-        // it runs. So add the files before measuring again.
+        // it runs. So add the files to the account first, and then measure again.
         account::adjust(call.api, tenant, total.counted_bytes).await?;
         account::measure(call.api, store, tenant, backups.epoch, call.replica().wall_ms()).await?;
     }
@@ -93,9 +93,9 @@ async fn undelete_file(
         store.copy(path.clone(), original).await?;
     }
 
-    // A node deletes a file by copying it to the trash and then deleting the original. If the copy is recent, such a
-    // request may be between the two steps, and the copy would soon be the only one. So a recent copy stays in the
-    // trash.
+    // Delete the copy in the trash only if it is not recent. A node deletes a file by copying it to the trash and then
+    // deleting the original. If the copy is recent, such a request may be between the two steps, and the copy would
+    // soon be the only one.
     if Day::from_trash_path(trash).is_some_and(|day| day.is_closed(today)) {
         store.delete(path).await?;
     }
@@ -179,8 +179,9 @@ async fn forget_backups(call: &Call<'_>, cluster: &str, namespace: &str, name: &
     backup_records::commit(call.api, plan).await
 }
 
-/// Returns the directories in `parents` that must be deleted first, in order. A file is deleted before the files that
-/// it refers to, so that an interrupted deletion leaves no backup and no index without its data.
+/// Returns the subdirectories of `parents` that must be deleted first, in order. restic's snapshots refer to its
+/// indexes, and those to the data. A file is deleted before the files that it refers to, so that an interrupted
+/// deletion leaves no backup and no index without its data.
 pub(super) fn locate_referring_files(parents: &[String]) -> Vec<String> {
     let mut directories = Vec::new();
     for kind in ["snapshots", "index"] {
@@ -223,7 +224,7 @@ where
 #[derive(Clone, Copy, Default)]
 pub(super) struct ChangedFiles {
     files: usize,
-    /// Their size as the budget counts it.
+    /// The size of the files, as it counts against the limit on the tenant's backups.
     counted_bytes: i64,
     summary: ChangedBackups,
 }

@@ -2,9 +2,9 @@
 //! passes the files on to the bucket. Two extra files are the repository's `password`, and `check`, the result of its
 //! last verification.
 //!
-//! Each PersistentVolumeClaim has a restic *repository* for its backups, in an S3 bucket. A node writes only the
-//! repository of a claim whose data it keeps and that asks for backups. It reads another repository only while the
-//! directory of a new volume waits to be filled from it.
+//! Each PersistentVolumeClaim has a restic *repository* for its backups, in an S3 bucket. A node may write a claim's
+//! repository only if the claim's data is on that node and the claim asks for backups. It may read another repository
+//! only while the directory of a new volume waits to be filled from that repository.
 //!
 //! A *grant* is a signature that lets a cluster read a repository. The *catalog* records the time, size and consistency
 //! of each backup. Deleted files stay in the *trash* for a week.
@@ -43,8 +43,8 @@ use crate::response::refuse;
 /// The kinds of files in a restic repository, which are also its directories.
 const KINDS: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
 const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
-/// The maximum size of a file. A pack has 16 MiB and one more blob, which is larger than 8 MiB only for a directory
-/// with very many files.
+/// The maximum size of a file. restic's data files (*packs*) have up to 16 MiB plus one more blob. A blob is larger
+/// than 8 MiB only if it describes a directory with very many files.
 const FILE_BYTES_MAX: usize = 64 << 20;
 /// The maximum size of the file `check`. It has room for the IDs of about a thousand damaged backups.
 const CHECK_BYTES_MAX: usize = 64 << 10;
@@ -60,7 +60,7 @@ enum Side {
     Source,
 }
 
-/// Returns the side and the file that a path names.
+/// Parses the end of a URL path: returns which of the two repositories it names, and the file.
 fn parse_path(path: &str) -> Option<(Side, &str)> {
     let rest = path.splitn(SLASHES_BEFORE_SIDE + 1, '/').last()?;
     match rest.split_once('/').unwrap_or((rest, "")) {
@@ -70,7 +70,7 @@ fn parse_path(path: &str) -> Option<(Side, &str)> {
     }
 }
 
-/// The repository that a node asks for, as far as the state knows it.
+/// The repository that a node asks for, as far as the replicated state identifies it.
 struct RequestedRepository {
     /// The tenant of the node.
     tenant: String,
@@ -96,9 +96,10 @@ impl RequestedRepository {
             return Err(conflict("the claim asks for no backups"));
         };
 
-        // The source is an annotation of the volume, and can name another namespace without a grant. That is safe
-        // because only a user who may write PersistentVolumes can set this field. Other users ask for a restore with a
-        // ConfigMap, and the controller that turns the ConfigMap into the source never copies a namespace from it.
+        // The source comes from an annotation of the volume, and its field `namespace` can name another namespace
+        // without a grant. That is safe because only a user who may write PersistentVolumes can set this field. Other
+        // users ask for a restore with a ConfigMap, and the controller that turns the ConfigMap into the annotation
+        // never copies a namespace from it.
         let namespace =
             Namespace::find(view, cluster, source.namespace.as_deref().unwrap_or_else(|| claim.namespace()))?;
         let namespace =
@@ -117,7 +118,8 @@ impl RequestedRepository {
         format!("{}/{directory}/{}", self.cluster, self.claim)
     }
 
-    /// Returns the path that the grant opens to the cluster `reader`, or `None` for a repository of the namespace itself.
+    /// Returns the path of the repository that the grant lets the cluster `reader` read. `None` if there is no grant
+    /// and none is needed, because the repository is in the cluster `reader` itself.
     fn check_grant(&self, keys: &StoreKeys, reader: &str) -> Result<Option<String>, Problem> {
         if self.cluster == reader && self.grant.is_none() {
             return Ok(None);
@@ -184,8 +186,8 @@ pub(crate) async fn serve(
     };
     let range = parts.headers.get(header::RANGE).map(parse_range).transpose()?.flatten();
 
-    // The buffers count against the memory that tenants share for transfers, so they are allocated in a task of their
-    // own, and not charged to the request. Dropping the set aborts that task.
+    // Answer in a separate task, so that the buffers do not count against the memory limit of this request. They count
+    // against the memory that tenants share for transfers instead. Dropping the set aborts that task.
     let mut task = JoinSet::new();
     task.spawn(request.answer(parts.method.clone(), range, body).in_current_span());
     let answer = task.join_next().await.and_then(Result::ok);
@@ -200,8 +202,8 @@ struct FileRequest {
     unrecorded: UnrecordedBytes,
     epoch: u64,
     holder: Holder,
-    /// Whether [`Feature::BackupBudgets`] is active, so that files count against a budget and deleted files go to the
-    /// trash.
+    /// Whether [`Feature::BackupBudgets`] is active, so that files count against the limit on the tenant's backups, and
+    /// deleted files go to the trash.
     is_managed: bool,
     target: RequestedRepository,
     /// The path of the repository, if a grant names it.
@@ -391,8 +393,8 @@ impl FileRequest {
         file.complete().await
     }
 
-    /// Adds a snapshot to the catalog. A snapshot that is stored again gets no new entry, which would make it the
-    /// newest backup.
+    /// Adds a snapshot to the catalog. A snapshot that is stored a second time keeps its entry, because a new entry
+    /// would make it look like the newest backup.
     async fn add_to_catalog(&self, repository: &str, id: &str) -> Result<(), Problem> {
         let is_stored = self.store.measure(format!("{repository}/{}", self.file)).await?.is_some();
         if is_stored || self.store.list(Entry::locate_directory(repository, id)).try_next().await?.is_some() {
@@ -405,7 +407,8 @@ impl FileRequest {
         self.store.write(self.entry.locate(repository, id), vec![Bytes::from_static(b"\n")]).await
     }
 
-    /// Makes the last checks before a file appears, and counts it.
+    /// Makes the last checks before a file appears in the bucket, and counts it against the limit on the tenant's
+    /// backups.
     async fn accept_file(&self, upload: &mut Upload<'_>, repository: &str) -> Result<(), Problem> {
         // All files but `config` have the hash of their content as their name. Checking the hash keeps a node from
         // overwriting a file with other content.
@@ -429,7 +432,8 @@ impl FileRequest {
         NewFile { tenant: &self.target.tenant, cluster: &self.target.cluster, bytes: bytes as u64, purpose }
     }
 
-    /// Refuses a change of the files that open a repository, once it exists. That would make all its backups unreadable.
+    /// Refuses a change of a repository's `config` and key files once the repository exists. Such a change would make
+    /// all its backups unreadable.
     async fn protect_keys(&self, repository: &str) -> Result<(), Problem> {
         let is_protected = self.file == "config" || (self.kind() == "keys" && self.is_managed);
         if is_protected && self.store.measure(format!("{repository}/config")).await?.is_some() {

@@ -1,5 +1,5 @@
-//! Authorizes a user for the volume backups of a cluster, and finds the repositories that the request's [`Selection`]
-//! of a namespace and a claim names.
+//! Authorizes a user for the volume backups of a cluster, and finds the repositories that a request is about. A
+//! [`Selection`] can narrow them to one namespace or one claim.
 //!
 //! Each PersistentVolumeClaim has a restic *repository* at `CLUSTER/DIRECTORY/CLAIM` in an S3 bucket. Namespaces that
 //! have had the same name, one after another, have different directories.
@@ -24,14 +24,15 @@ use crate::tenancy::backup_records;
 /// A caller that may use the backups of a cluster.
 pub(super) struct Access {
     pub(super) holder: Holder,
-    /// The tenant of the cluster. For an operator it is `None` if the cluster has no record of backups.
+    /// The tenant of the cluster. For an operator it is `None` if the cluster is gone and no record says whose its
+    /// backups are.
     pub(super) tenant: Option<String>,
     /// The tenant's deleted clusters with backups, as far as the caller's API key may see them.
     pub(super) deleted_clusters: Vec<String>,
 }
 
-/// Checks that the caller may use the backups of `cluster` with this role. Backups outlive their cluster. If no record
-/// says whose they are, only an admin key gets them.
+/// Checks that the caller may use the backups of `cluster` with this role. The cluster may have been deleted, because
+/// backups outlive their cluster. If no stored record says which tenant they belong to, only an admin key has access.
 pub(super) fn authorize(
     call: &Call<'_>,
     view: &View,
@@ -184,9 +185,10 @@ impl<'a> Selection<'a> {
                 let mut parents = list_trash(store, &repository).await?;
                 parents.push(repository);
 
-                // The time of a backup is in its catalog entry. Only release 0.4.0 wrote backups without one, and it
-                // had no separate directories for later namespaces with the same name. So such a backup is older than
-                // all backups in those directories, and gets the time 0.
+                // The time of a backup is in its entry in the *catalog*, the list of backups that replicas keep in the
+                // bucket. Only release 0.4.0 wrote backups without an entry, and it had no separate directories for
+                // later namespaces with the same name. So such a backup is older than all backups in those directories,
+                // and gets the time 0.
                 let snapshots = catalog::list_snapshots(store, parents).await?.into_values();
                 let newest = snapshots.map(|snapshot| snapshot.entry.map_or(0, |entry| entry.taken_at_ms)).max();
                 last = last.max((newest, directory.clone()));

@@ -1,9 +1,10 @@
-//! [`SnapshotReader`]: decrypts restic's own snapshot files, to learn the time and the volume of a backup that has no
-//! entry in the catalog, where the control plane normally records these facts.
+//! [`SnapshotReader`]: decrypts restic's own snapshot files, to learn the time and the volume of a backup. It is needed
+//! only for backups that are missing from the *catalog*, in which the control plane normally records these facts.
 //!
-//! The password of a restic *repository* (the backups of one PersistentVolumeClaim) opens a key file with scrypt, and
-//! the key file has the key of all other files. No MAC is checked: the node that has written the files knows the keys
-//! anyway, and a wrong key gives no JSON.
+//! A restic *repository* has the backups of one PersistentVolumeClaim. A key that is derived from its password with
+//! scrypt decrypts a *key file*, which contains the key of all other files. No MAC is checked. It would not protect
+//! against the node that has written the files, which knows the keys anyway, and a wrong key is noticed because the
+//! result is not JSON.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ const KEY_FILES_MAX: usize = 2;
 const MEMORY_COST_MAX: u64 = 1 << 19;
 /// The maximum of scrypt's `N` times `r` times `p`, which takes a few seconds. restic aims at half a second.
 const TIME_COST_MAX: u64 = 1 << 23;
-/// restic compresses with a window of 512 KiB.
+/// The maximum zstd window for decompression. restic compresses with a window of 512 KiB.
 const WINDOW_BYTES_MAX: u64 = 1 << 20;
 const CACHED_SNAPSHOTS: usize = 50_000;
 const CACHED_KEYS: usize = 10_000;

@@ -1,12 +1,13 @@
-//! The leader's hourly maintenance of the volume backups in the bucket. [`SweepJob`] lists its four jobs. The *epoch*
-//! of a control plane changes with each restore, and other epochs may use the same bucket.
+//! The leader's hourly maintenance of the S3 bucket that holds the volume backups. [`SweepJob`] lists its four jobs.
+//! The *epoch* of a control plane changes with each restore, and control planes in other epochs may use the same
+//! bucket.
 //!
 //! A *round* is one run of a job, and does a limited amount of work for each tenant. Each PersistentVolumeClaim has a
 //! restic *repository* in the bucket. Its *trash* has its deleted files, which can be undeleted for a week. The *owner*
 //! of a directory in the bucket is the namespace whose backups it has.
 //!
-//! Each step can be repeated, and the record of a cluster's or a tenant's backups is deleted from the replicated state
-//! only after their files. So a bucket that is down only delays the work.
+//! The replicated state has records that say which clusters and tenants have backups. Such a record is deleted only
+//! after the files of those backups, and each step can be repeated. So a bucket that is down only delays the work.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use crate::tenancy::deletion::tenants::DELETED_TENANTS;
 use crate::tenancy::deletion::{kept, record_key};
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Work that has failed is left out of the rounds for this long.
+/// Work that has failed is not tried again for this long.
 const RETRY_MS: u64 = 60_000;
 const HOUR_MS: u64 = 3_600_000;
 const TENANTS_AT_ONCE: usize = 4;
@@ -90,7 +91,8 @@ pub(crate) struct SweepSchedule {
     opening_failed_at_ms: Option<u64>,
     has_recorded_clusters: bool,
     recording_failed_at_ms: Option<u64>,
-    /// The tenants that are done, each with whether it was active. A change of that makes the tenant due again.
+    /// The tenants that are done for this hour, each with whether it was active (neither disabled nor deleted). If that
+    /// changes, the job runs for the tenant again.
     finished: HashSet<(String, bool)>,
     failed_at_ms: HashMap<String, u64>,
 }
@@ -198,14 +200,15 @@ impl Sweep<'_> {
         failed_at_ms.is_some_and(|at_ms| self.now_ms.abs_diff(at_ms) < RETRY_MS)
     }
 
-    /// Rotates `items` by an offset taken from the clock, so that items which always fail cannot keep the later ones
-    /// waiting.
+    /// Rotates `items` by an offset taken from the clock, so that each round begins with another item. Otherwise items
+    /// that always fail could end every round before it reaches the later ones.
     fn rotate<T>(self, items: &mut [T]) {
         let first = usize::try_from(self.now_ms).unwrap_or_default() % items.len().max(1);
         items.rotate_left(first);
     }
 
-    /// Records the clusters whose backups the state does not know: release 0.4.0 wrote them, or the state was restored.
+    /// Records the clusters that have backups in the bucket, but no record of that in the replicated state. That
+    /// happens if release 0.4.0 wrote the backups, or if the state was restored.
     async fn record_earlier_clusters(self) -> Result<(), Problem> {
         let in_bucket = BTreeSet::from_iter(self.store.list_directories(String::new()).await?);
         for (tenant, cluster) in backup_records::list_stored_clusters(&self.view())? {
@@ -250,8 +253,8 @@ impl Sweep<'_> {
     }
 
     /// Deletes the expired trash of all repositories. If a file cannot be deleted, the rest of its repository's trash
-    /// stays, since the file may refer to other files there, and would be useless without them after an undelete. Other
-    /// repositories go on.
+    /// stays, since the file may refer to other files there, and would be useless without them after an undelete. The
+    /// trash of the other repositories is still deleted.
     async fn expire_trash(self, tenant: &str, clusters: &[String]) -> Result<SweepProgress, Problem> {
         let mut files_left = FILES_PER_ROUND;
         let mut failures = 0;
@@ -309,7 +312,8 @@ impl Sweep<'_> {
         Ok([locate_referring_files(&days), days].concat())
     }
 
-    /// Deletes up to `files_left` files, and subtracts each attempt: a deletion that fails may still take effect.
+    /// Deletes up to `files_left` files from the directories. Each attempt is subtracted from `files_left`, because a
+    /// deletion that fails may still take effect.
     async fn delete_directories(self, directories: Vec<String>, files_left: &mut usize) -> Result<(), Problem> {
         for directory in directories {
             let files = self.store.list(directory).take(*files_left).inspect_ok(|_| *files_left -= 1).boxed();
@@ -345,7 +349,8 @@ impl Sweep<'_> {
         outcome
     }
 
-    /// Returns the cluster and the name of each directory without a uid, in the clusters that can still have namespaces.
+    /// Returns the cluster and the name of each directory that is called `NAMESPACE` and not `NAMESPACE_UID`. It covers
+    /// only clusters that exist or can be undeleted.
     async fn list_plain_directories(self, tenant: &str) -> Result<Vec<(String, String)>, Problem> {
         let clusters = backup_records::list_backed_up_clusters(&self.view(), tenant)?;
 
@@ -411,9 +416,9 @@ impl Sweep<'_> {
             tracing::info!(tenant, clusters, "purged the backups of a deleted tenant");
         }
 
-        // An upload that was accepted just before the tenant's deletion may still add its file. So the tenant's records
-        // in the replicated state, without which no round would look at its files again, stay until a round at least an
-        // hour after the deletion has deleted the files.
+        // Delete the tenant's records in the replicated state only in a round at least an hour after the tenant's
+        // deletion. An upload that was accepted just before that deletion may still add its file, and without the
+        // records no round would look at the tenant's files again.
         if self.is_due(Some(order.ordered_at_ms)) {
             for cluster in recorded {
                 backup_records::delete_record(self.api, &record_key(BACKED_UP_CLUSTERS, tenant, &cluster)?).await?;
@@ -438,8 +443,8 @@ impl Sweep<'_> {
     }
 }
 
-/// Returns the order to purge a tenant's backups, if the tenant can no longer be undeleted. Such a deletion is final,
-/// so `view` may be of any age.
+/// Returns the stored order to delete a tenant's backups, if the tenant can no longer be undeleted. Such a deletion is
+/// final, so a stale `view` does no harm.
 fn read_final_order(view: &View, tenant: &str) -> Result<Option<PurgeOrder>, Problem> {
     for resource in ["tenants", DELETED_TENANTS] {
         if view.revision_of(&record_key(resource, "", tenant)?)?.is_some() {

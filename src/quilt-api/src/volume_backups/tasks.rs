@@ -53,7 +53,7 @@ struct PlannedTasks {
     /// Each task with the time at which it is due, the earliest first.
     tasks: Vec<(u64, BackupTask)>,
     dependencies: Vec<Key>,
-    /// The names that are no volumes of the node.
+    /// The requested names that are not those of volumes on this node.
     unknown: Vec<String>,
 }
 
@@ -76,10 +76,9 @@ fn plan_tasks(view: &View, agent: Agent, names: &[&str], now_ms: u64) -> Result<
 
         let status = VolumeStatus::read(&volume.value);
         if let Some((at, task)) = read_policy(view, &claim)?.plan(&status, volume.created_at(), now_ms / 1_000) {
-            // The backups belong to the claim's name, and outlast a change of its volume. The node of a former volume
-            // may have left restic locks on them, which it can no longer remove. A claim gets another volume only by
-            // being created again, so such locks are possible while the claim has had no backup since its creation.
-            // Until then the node is told to clear them.
+            // Tell the node to clear restic's locks until the claim has had a backup since its creation. The backups
+            // belong to the claim's name, so a claim that is created again, with another volume, inherits them. The
+            // node of the former volume may have left locks on them, which it can no longer remove.
             let clears_locks = status.backed_up_at.is_none_or(|backed_up_at| backed_up_at <= claim.created_at());
             let volume = (*name).to_owned();
             tasks.push((
@@ -156,8 +155,8 @@ pub(crate) async fn list(
     Ok(Reply::ok(&BackupTasks { tasks, unknown: Some(unknown), epoch: backups.epoch }))
 }
 
-/// Records the progress or the outcome of a task. An outcome also creates an Event, and removes the user's request from
-/// the claim.
+/// Records the progress or the outcome of a task. An outcome also creates an Event. If a user has requested the task
+/// with an annotation on the claim, the outcome removes that annotation.
 pub(crate) async fn report(
     backups: &BackupState,
     call: &Call<'_>,
@@ -197,7 +196,7 @@ pub(crate) async fn report(
             let event = build_event(&claim, &uid, verb, &outcome, consistency);
             ObjectTarget::new(call, agent.authorized(), EVENTS.kind(), claim.namespace(), "").create(view, event, &uid)
         });
-        // The Event is optional: a namespace that is being deleted takes none.
+        // Ignore a failure, because the Event is optional. It cannot be created in a namespace that is being deleted.
         if let Err(problem) = announced.await {
             tracing::debug!(%problem, "the end of a task has no Event");
         }
@@ -278,7 +277,8 @@ fn note_findings(
     let Some(is_damaged) = is_damaged else { return };
     let is_cured = !is_damaged && (status.is_damaged || verb == Verb::Verify);
     if is_cured && verb != Verb::Maintain {
-        // Forget a failed maintenance, so that it is due again at once.
+        // The backups are found intact now. Forget a failed *maintenance* (the daily verification and pruning), so that
+        // it is due again at once.
         status.maintenance.take_if(|last| last.is_failed);
     }
     status.is_damaged = is_damaged;

@@ -1,9 +1,9 @@
-//! Streams the files of volume backups between nodes and the bucket. Two *pools*, which are budgets of memory that
-//! tenants share, limit the buffers.
+//! Streams the files of volume backups between nodes and the S3 bucket that stores them. Two *pools*, which are budgets
+//! of memory that tenants share, limit the buffers.
 //!
-//! An upload takes memory from [`BACKUP_UPLOADS`] as its bytes arrive, and never waits for that pool. If it gets no
-//! more, it waits once for all that it can need from [`BACKUP_TRANSFERS`]. A request that has memory from that second
-//! pool waits for no pool, so uploads cannot deadlock.
+//! An upload takes memory from [`BACKUP_UPLOADS`] as its bytes arrive, and never waits for that pool. If that pool has
+//! nothing free, the upload waits once for [`BACKUP_TRANSFERS`], for the most memory that it can need. A request that
+//! has memory from that second pool waits for no pool, so uploads cannot deadlock.
 //!
 //! A `Claim` is memory that is taken from a pool until the claim is dropped. *Room* is a claim for one request to the
 //! S3 bucket. A *step* of an upload is the arrival of `STEP_BYTES`.
@@ -44,12 +44,12 @@ pub(crate) const BACKUP_TRANSFERS: PoolSpec = PoolSpec {
 /// The memory of one request to the bucket: the buffers of the connection, with one page of a list or the chunks that a
 /// client has not read.
 const REQUEST_BYTES: usize = 1 << 20;
-/// The smallest part that S3 accepts.
+/// Large files are sent to the bucket in *parts* of this size, the smallest that S3 accepts.
 const PART_BYTES: usize = 5 << 20;
 const BLOCK_BYTES: usize = 32 << 10;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
-/// A transfer ends when [`STEP_BYTES`] take longer than this. Single bytes do not count as progress, since a client
-/// that sends one now and then could hold its memory for ever.
+/// A transfer is aborted when [`STEP_BYTES`] take longer than this. Single bytes do not count as progress, since a
+/// client that sends one now and then could hold its memory for ever.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const STEP_BYTES: usize = 256 << 10;
 
@@ -104,9 +104,10 @@ pub(super) fn send_chunks(mut chunks: StoreItems<Bytes>, room: Claim) -> Body {
     Body::from_stream(futures::stream::poll_fn(move |context| receiver.poll_recv(context)))
 }
 
-/// The memory of an upload. It is kept from part to part, which also limits the unfinished files in the bucket.
+/// The memory of an upload. The upload keeps it from one part to the next, so the pools also limit the number of
+/// unfinished files in the bucket.
 enum UploadMemory {
-    /// One claim for each block.
+    /// One claim for each block of `BLOCK_BYTES` that has been received.
     Received(Vec<Claim>),
     /// One claim that is enough for a whole part and a request to the bucket.
     Whole { _claim: Claim },
@@ -180,7 +181,8 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Reads the rest of a refused file. A client that is still sending would see a broken connection instead of the cause.
+    /// Reads and drops the rest of a refused file. Otherwise a client that is still sending would see a broken
+    /// connection instead of the error response.
     pub(super) async fn discard(mut self) {
         self.memory = UploadMemory::Received(Vec::new());
         while matches!(self.wait_for_bytes().await, Ok(true)) {
@@ -253,7 +255,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_upload_arrives() {
-        // The chunks are due at fixed times, so a stall of the machine cannot move one behind the end of its step.
+        // The chunks are due at fixed times, so a stall of the test machine does not delay the later ones beyond the
+        // timeout of their step.
         let start = Instant::now();
         let chunks = futures::stream::iter(1..=CHUNKS).then(move |number| async move {
             tokio::time::sleep_until(start + CHUNK_INTERVAL * number).await;

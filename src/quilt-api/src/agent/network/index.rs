@@ -1,5 +1,9 @@
-//! [`Network`]: the in-memory index of a cluster's nodes, Services and NetworkPolicies, from which the network polls of
-//! all its nodes are answered.
+//! [`Network`]: the in-memory index of a cluster's nodes, Services and NetworkPolicies, from which the polls of all its
+//! nodes are answered.
+//!
+//! A *poll* is a request in which a node's agent waits for a change of the network. The answer is a JSON *document*
+//! with the whole state, or with a *delta*: the changes since the state whose entity tag the agent has sent. While
+//! polls wait, one of them watches the store and keeps the index up to date.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -1,5 +1,9 @@
-//! [`Journal`]: one map of the network document, such as the Services, kept as JSON text. It remembers its recent
-//! changes, so that it can say which entries differ from an earlier state.
+//! [`Journal`]: a map from names to JSON text that remembers its recent changes.
+//!
+//! The agent of each node polls for a JSON document that describes its cluster's network. That document has several
+//! maps, such as the Services by name, and a journal is kept for each. The agent sends a digest of the content that it
+//! has. From that digest the journal finds the entries that have changed since, so the agent can be sent only those: a
+//! *delta*.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -7,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
 
-/// The journal remembers this many changes, plus two for each entry. After more changes, a delta would save little.
+/// The journal remembers this many changes, plus two for each entry. After more changes than that, a delta would be
+/// little smaller than the whole map.
 const CHANGES_MIN: usize = 64;
 
 #[derive(Debug, Default)]
@@ -15,7 +20,7 @@ pub(super) struct Journal {
     entries: BTreeMap<String, Member>,
     /// The sum of the hashes of all entries.
     digest: u128,
-    /// The digest before each change, and the name that has changed. The newest is last.
+    /// For each change: the digest before it, and the name of the changed entry. The newest change is last.
     changes: VecDeque<(u128, String)>,
 }
 
@@ -30,7 +35,8 @@ pub(super) fn hash(text: &str) -> u128 {
     digest(&SHA256, text.as_bytes()).as_ref().first_chunk().map_or(0, |first| u128::from_be_bytes(*first))
 }
 
-/// Serializes a value. That could fail only for maps whose keys are not text, which the document does not have.
+/// Serializes a value. That could fail only for a map whose keys are not text, and the document for agents has no such
+/// map.
 pub(super) fn to_text(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
@@ -65,8 +71,8 @@ impl Journal {
         true
     }
 
-    /// Returns the names that may have changed since the content had this digest; `None` if that state is not
-    /// remembered.
+    /// Returns the names of the entries that may have changed since the content had this digest; `None` if the journal
+    /// does not remember that digest.
     pub(super) fn changed_since(&self, digest: u128) -> Option<BTreeSet<&String>> {
         if digest == self.digest {
             return Some(BTreeSet::new());
@@ -92,7 +98,7 @@ mod tests {
 
     use super::*;
 
-    /// The changes since any remembered state lead from it to the present one, and old states are forgotten.
+    /// Applying the delta since any remembered state to that state gives the present content. Old states are forgotten.
     #[test]
     fn deltas_lead_to_the_present_content() {
         let mut rng = Rng::new(1);

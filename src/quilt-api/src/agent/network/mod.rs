@@ -1,9 +1,9 @@
-//! `GET .../network`: a node's long poll for the other nodes, the Services with their endpoints, and the policies of
-//! its Pods.
+//! `GET .../network`: a node asks for the other nodes, the Services with their endpoints, and the NetworkPolicy rules
+//! of its Pods. This is a *long poll*: the response, a JSON document, is held back until its content changes.
 //!
-//! The entity tag consists of digests of the content, so it means the same on every replica and after a restore. A
-//! replica that has recently had that content answers with the changes since then. Any other replica answers with the
-//! whole document.
+//! The entity tag consists of digests of the content, so it means the same on every replica and after a restore from a
+//! backup. The agent sends the tag of the content that it has. A replica that has recently had that content answers
+//! with a *delta*, the changes since then. Any other replica answers with the whole document.
 //!
 //! - `index`: the state of a cluster's network, from which all polls are answered.
 //! - `journal`: a map that remembers its recent changes, for the deltas.
@@ -125,7 +125,7 @@ async fn wait_for_change(agents: &AgentState, api: &Api, cluster: &str, changes:
     }
 }
 
-/// Updates the index with every change of its records. Returns when that fails.
+/// Updates the index whenever one of the stored objects that it is built from changes. Returns when that fails.
 async fn follow(agents: &AgentState, api: &Api, cluster: &str) -> Option<()> {
     let replica = &api.replica;
     let mut view = replica.read(Consistency::Stale, VIEW_TIMEOUT).await.ok()?;

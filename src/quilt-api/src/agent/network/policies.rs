@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use super::policy::{Candidates, Labels, Namespace, Pod, Policy, RANGES_MAX, Resolved, first_rules};
 
-/// The maximum number of ranges that all Pods of a node together are allowed in one direction. Each Pod has an equal
-/// share.
+/// The maximum number of address and port ranges in the rules of all Pods of a node, for each direction (ingress or
+/// egress). It is divided equally among the Pods.
 const NODE_RANGES_MAX: usize = 400_000;
 /// The maximum number of address ranges in the cache of resolved policies. Further policies are resolved for each use.
 const CACHED_RANGES_MAX: usize = 4_000_000;
@@ -119,7 +119,8 @@ impl Policies {
         }
     }
 
-    /// Drops the resolved form of each used policy that `is_outdated`, and returns the nodes that this affects.
+    /// Drops the resolved form of each policy that has `is_used` set and for which `is_outdated` is true. Returns the
+    /// nodes that this affects.
     fn invalidate(&mut self, is_outdated: impl Fn(&Policy, &BTreeMap<String, Namespace>) -> bool) -> Affected {
         let mut affected = Affected::new();
         for (namespace, policies) in &mut self.policies {
@@ -184,8 +185,8 @@ fn restricted_nodes<'a>(policy: &'a Policy, namespace: Option<&'a Namespace>) ->
     pods.filter(|pod| policy.applies_to(pod)).map(|pod| pod.node.clone())
 }
 
-/// Adds the rules of one policy to a direction, as far as ranges are `left`. Without `rules`, the policy does not
-/// restrict that direction.
+/// Adds the rules of one policy to a Pod's ingress or egress rules, until the number of ranges in `left` is used up. If
+/// `rules` is `None`, the policy does not restrict that direction.
 fn add_rules(
     direction: &mut Option<Vec<PolicyRule>>,
     rules: Option<impl Iterator<Item = PolicyRule>>,

@@ -19,8 +19,8 @@ use super::ports::{NamedPort, port, protocol};
 pub(super) const DNS_NAMESPACE: &str = "kube-system";
 const DNS_LABEL: (&str, &str) = ("k8s-app", "kube-dns");
 
-/// The maximum number of ranges of addresses and ports that a Pod is allowed in one direction. The number grows with
-/// the rules times the Pods, so without a limit small objects could fill the memory of a replica.
+/// The maximum number of address and port ranges in a Pod's rules for one direction (ingress or egress). The number
+/// grows with the rules times the Pods, so without a limit small objects could fill the memory of a replica.
 pub(super) const RANGES_MAX: usize = 20_000;
 
 /// The first and the last address.
@@ -176,7 +176,8 @@ impl Resolved {
     }
 }
 
-/// Takes the first rules, with about as many ranges as are `left`. They allow a subset of what all rules would allow.
+/// Takes the first rules, until they have about `left` ranges, and subtracts those from `left`. The result allows a
+/// subset of what all rules would allow.
 pub(super) fn first_rules(mut rules: impl Iterator<Item = PolicyRule>, left: &mut usize) -> Vec<PolicyRule> {
     let mut first = Vec::new();
     while *left > 0

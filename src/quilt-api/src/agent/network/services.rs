@@ -15,7 +15,7 @@ use super::ports::{NamedPort, port, protocol};
 
 /// The annotation that `spec.loadBalancerSourceRanges` has replaced.
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-/// A Service with one of these labels is left to another proxy, and gets no rules.
+/// A Service with one of these labels is left to another proxy, so nodes create no forwarding rules for it.
 const OTHER_PROXY_LABELS: [&str; 2] = ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
 /// A source range that no client is in.
 const NO_CLIENT: &str = "0.0.0.0/32";
@@ -215,9 +215,9 @@ fn read_service(service: &Value) -> Service {
     }
 }
 
-/// Whether an address of a load balancer serves all `ports` of the Service. If the address's `entry` in the status
-/// lists ports, the address serves only those: it may be the address of a node, where a port that was just added to the
-/// Service belongs to something else.
+/// Whether an address of a load balancer serves all `ports` of the Service. If the address's `entry` in the Service's
+/// status lists ports, the address serves only those. The reason is that it may be the address of a node. On that node,
+/// a port that was just added to the Service may be in use for something else.
 fn is_granted(entry: &Value, ports: &[ServicePort]) -> bool {
     let listed: HashSet<_> =
         field::items(entry, &["ports"]).iter().map(|it| (port(it, "port"), protocol(it))).collect();

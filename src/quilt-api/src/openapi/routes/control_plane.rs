@@ -1,5 +1,6 @@
 //! The table of routes that the OpenAPI document describes, but other crates serve. `quilt-server` builds its router
-//! for `/api/admin` from this table. `quilt-kube-api` serves the history and the restores of a cluster.
+//! for `/api/admin` from this table. `quilt-kube-api` serves the routes that list the past changes of a cluster and
+//! restore its objects.
 
 use quilt_api_types::admin_keys::{
     AdminKeys, CreatedAdminKey, ExportedRootKey, Login, LoginToken, NewAdminKey, NewLoginToken, RootKeyStatus,
@@ -21,7 +22,7 @@ use quilt_kube_api::limits::Settings;
 use self::Access::{Admin, Anybody, User};
 use crate::openapi::operation::{Operation, Parameter, action, delete, download, get, patch, post, put};
 
-/// A group of routes: a tag of the OpenAPI document, and a section of the reference.
+/// A group of routes: a tag of the OpenAPI document, and a section of the reference manual.
 pub(crate) struct Group {
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,

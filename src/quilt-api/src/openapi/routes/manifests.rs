@@ -1,4 +1,5 @@
-//! The table of routes below `/api/k8s`: manifests, and the objects of the applications that they describe.
+//! The table of routes below `/api/k8s`: for *manifests* (texts with Kubernetes objects), and for *applications* (the
+//! named sets of objects that were applied from a manifest).
 
 use quilt_api_types::manifests::{
     AppliedManifest, Apply, Differences, Export, ExportedManifest, Manifest, ManifestSchema, ResourceDetail, Resources,

@@ -1,10 +1,12 @@
 //! Detects two hosts that act as one node, such as a virtual machine and its copy.
 //!
 //! A host chooses a new ID when it boots, and sends it with its heartbeats. A copy also has a new ID, and so cannot be
-//! told from a reboot at first. So a new ID is accepted, and belongs to a copy only if the host with an earlier ID is
-//! still alive. A plain heartbeat of the earlier host does not prove that, since the heartbeat may be from before a
-//! reboot and have waited in a replica that hung. So that heartbeat is refused, and the earlier host proves that it is
-//! alive by repeating it with `is_alive`.
+//! told from a reboot at first. So a new ID is always accepted, and its host is refused as a copy later, if a host with
+//! an earlier ID turns out to be still alive.
+//!
+//! A plain heartbeat with an earlier ID does not prove that its host is alive: it may have been sent before a reboot,
+//! and have waited in a replica that hung. So that heartbeat is refused, and the host proves that it is alive by
+//! repeating the heartbeat with `is_alive`.
 //!
 //! Two annotations of the Node list the accepted IDs, the current one last, and the refused IDs.
 
@@ -16,7 +18,8 @@ use serde_json::Value;
 
 use crate::response::refuse::{self, clip};
 
-/// The maximum number of IDs in each of the two lists, and so of copies that can start at once.
+/// The maximum number of IDs in each of the two lists. It is therefore also the most copies that can be detected if
+/// they start at once.
 const HOSTS_MAX: usize = 32;
 const ID_BYTES_MAX: usize = 32;
 
@@ -40,7 +43,7 @@ pub(crate) fn claim_node(node: &mut Value, host: &HostClaim) -> Result<(), Probl
     match hosts.iter().position(|known| *known == id) {
         // The current host.
         Some(at) if at + 1 == hosts.len() => return Ok(()),
-        // A replaced host has proved that it is alive, so the hosts after it are copies.
+        // A replaced host has proved that it is alive, so the hosts that were accepted after it are copies.
         Some(at) if host.is_alive == Some(true) => refused.extend(hosts.drain(at + 1..)),
         Some(_) => {
             let problem = refuse::with(Code::Conflict, "another host has sent a heartbeat for this node");

@@ -54,7 +54,8 @@ pub(super) fn restricted<'a>(sent: &'a Strings, node: &Value) -> Option<&'a str>
     found.map(|(name, _)| name.as_str())
 }
 
-/// Returns the 403 for a restricted label. `outcome` says what has become of the request.
+/// Returns the 403 for a restricted label. `outcome` ends the message, and says whether the rest of the request took
+/// effect.
 pub(crate) fn refuse_label(name: &str, outcome: &str) -> Problem {
     let name = clip(name);
     refuse::with(Code::Forbidden, format!("a node is not allowed to set the label {name}; {outcome}"))

@@ -1,4 +1,5 @@
-//! [`SystemReport`]: the software, the pressure conditions and the network settings in the report of a node.
+//! [`SystemReport`]: the software, the pressure conditions and the network settings that an agent reports about its
+//! node, and how they are written into the Node object.
 //!
 //! A report that has the field `software` counts as complete: whatever else it lacks is removed from the Node. So a
 //! node whose agent is restarted with another container runtime loses what only the former runtime had.

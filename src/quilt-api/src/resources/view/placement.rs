@@ -94,8 +94,8 @@ fn state_of_status(status: &Value) -> PlacementState {
     }
 }
 
-/// Returns the message of the agent's last report, or else why the placement was moved from another node or is not
-/// scheduled yet.
+/// Returns the message of the agent's last report. If there is none, returns why the placement was moved from another
+/// node, or why it is not scheduled yet.
 pub(crate) fn message(pod: &Value) -> Option<String> {
     let status = &pod["status"];
     let containers = field::items(status, &["containerStatuses"]).iter();
@@ -220,11 +220,12 @@ impl Report<'_> {
         let derived = state_of_status(&status);
         let is_consistent = derived == self.state
             || (derived.is_before_running() && self.state.is_before_running())
-            // While a container waits for a restart, the agent may report how it ended.
+            // While a container waits for a restart, the phase is `Running`, but the agent may report `stopped` or
+            // `failed` for the container's last run.
             || (self.state.is_end() && phase == "Running" && derived != PlacementState::Running)
             // One container of a terminating Pod may have failed while another still runs, and the status then means
-            // `failed`. But a report of `stopped` or `failed` removes a terminating Pod, which must wait for its last
-            // container. So `running` is accepted while any container runs.
+            // `failed`. But a report of `stopped` or `failed` removes a terminating Pod, which must not happen before
+            // its last container has stopped. So `running` is accepted while any container runs.
             || (is_terminating && self.state == PlacementState::Running && phase == "Running" && has_running_container(&status));
         if is_consistent {
             return Ok(());

@@ -19,7 +19,8 @@ pub(crate) enum Source {
         kind: String,
         object: StoredObject,
     },
-    /// An owner of Pods whose kind is not read, such as a custom resource. All that is known of it comes from its Pods.
+    /// An owner of Pods of a kind that this API does not read, such as a custom resource. All that is known of the
+    /// owner comes from its Pods.
     Foreign {
         /// `apiVersion` of the owner.
         api_version: String,
@@ -100,8 +101,8 @@ impl Source {
     }
 
     /// Renders the workload with the counts of replicas that its controller last wrote into its status. This is for the
-    /// polls of agents, which return the workload of every placement and must not have to read all Pods of those
-    /// workloads.
+    /// lists of Pods that agents request. Such a list includes the workload of each Pod, and building it must not
+    /// require reading all other Pods of those workloads.
     pub(crate) fn render_as_stored(&self, cluster: &str) -> Workload {
         let replicas = self.replicas();
         let counted = |object: &StoredObject, field: &str| {
@@ -202,7 +203,7 @@ mod tests {
 
     use super::*;
 
-    /// A Job that has finished or is suspended lacks no Pods, so none are pending.
+    /// A Job that has finished or is suspended wants no Pods, so none are counted as pending.
     #[test]
     fn only_an_active_job_wants_pods() {
         let key = Key::new("c", "batch", "jobs", "default", "j").expect("valid");

@@ -1,7 +1,8 @@
 //! `/api/admin/tenants/{t}/keys`, and `/api/keys` for the tenant itself: creates, lists and revokes API keys.
 //!
-//! A key that is created with a short-lived credential inherits that credential's *bound*: its expiry, and the
-//! credentials from which it is derived, which must stay valid. So the key cannot outlive its creator.
+//! A short-lived credential has a *bound*: its expiry, and the list of the credentials from which it is derived. It is
+//! valid only while those are. A key that is created with a short-lived credential inherits the bound, and so cannot
+//! outlive its creator.
 
 use quilt_api_types::keys::{self, CreatedKey, KEY_TTL_SECS_MAX, NewKey};
 use quilt_kube_api::access::authn::bound::{GENERATIONS_MAX, limit_expiry};
@@ -25,7 +26,7 @@ use crate::response::reply::Reply;
 
 /// The maximum number of valid keys of a tenant.
 const KEYS_MAX: usize = 1_000;
-/// The maximum number of expired keys that the creation of a key cleans up.
+/// Creating a key also deletes expired keys of the tenant, but at most this many.
 const EXPIRED_MAX: usize = 100;
 
 /// Whose keys a request manages.

@@ -3,7 +3,8 @@
 //! - `tenants`: creates, lists and disables tenants.
 //! - `keys`: the API keys of a tenant. A tenant can also manage its own.
 //! - `tokens`: short-lived JWTs of a tenant.
-//! - `policies`: the budget of a tenant, and the Pod Security level that all its new Pods must meet.
+//! - `policies`: the *budget* of a tenant (the limits on what it may store), and the Pod Security level that all its
+//!   new Pods must meet.
 //! - `token_keys`: the keys that sign the service-account tokens of a cluster.
 
 pub(crate) mod keys;

@@ -1,5 +1,6 @@
-//! The routes for a tenant's *policy*, which only an operator can change: its budget, and its Pod Security *floor* (the
-//! level that all its new Pods must meet). Also the route that turns the enforcement of all tenants' budgets on or off.
+//! The routes for a tenant's *policy*, which only an operator can change: its *budget* (the limits on what it may
+//! store), and its Pod Security *floor* (the level that all its new Pods must meet). Also the route that turns the
+//! enforcement of all tenants' budgets on or off.
 
 use quilt_api_types::tenants::{Budget, Enforcement, LIMIT_MAX, PodSecurityFloor, PodSecurityLevel, UNLIMITED};
 use quilt_kube_api::http::problem::Problem;
@@ -38,7 +39,8 @@ async fn require_feature(call: &Call<'_>, feature: Feature, what: &str) -> Resul
         .hint("upgrade all replicas; quiltd status shows their releases"))
 }
 
-/// Changes the policy of a tenant, and the copies of its floor in its clusters.
+/// Changes the policy of a tenant. The record of each of the tenant's clusters has a copy of the floor, which is
+/// updated too.
 async fn change(call: &Call<'_>, tenant: &str, edit: impl Fn(&mut TenantPolicy)) -> Result<Reply, Problem> {
     let plan = |view: &View| {
         let mut compares = call.operator(view)?;

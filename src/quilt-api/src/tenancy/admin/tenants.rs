@@ -63,8 +63,9 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
     .await
 }
 
-/// Shows a tenant to itself, with its budget and usage. Once the tenant's storage budget is used up, the writes of all
-/// its keys are refused. An API key of any role may ask, so that each user can find out why.
+/// Shows a tenant to itself, with its *budget* (the limits on what it may store) and its usage. An API key of any role
+/// may ask. The reason is that a used-up budget blocks the writes of all the tenant's keys, and each user has to be
+/// able to find that out.
 pub(crate) async fn show_own(call: &Call<'_>) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
     call.api.budgets.wait_for_count().await;

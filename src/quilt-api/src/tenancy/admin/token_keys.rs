@@ -75,8 +75,8 @@ pub(crate) async fn rotate(call: &Call<'_>, cluster: &str) -> Result<Reply, Prob
 }
 
 /// Deletes a signing key, which revokes all tokens that it has signed. Secrets that hold such a token get a new one
-/// first. If the request is interrupted, the key still exists, so a repetition finds it and renews the remaining
-/// Secrets.
+/// first, and the key is deleted last. So if the request is interrupted, a repetition still finds the key and renews
+/// the remaining Secrets.
 pub(crate) async fn retire(call: &Call<'_>, cluster: &str, key: &str) -> Result<Reply, Problem> {
     let find_key = |view: &View| {
         let compares = call.operator(view)?;

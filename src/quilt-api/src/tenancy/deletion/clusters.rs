@@ -70,8 +70,9 @@ pub(super) fn leave_directory(
     Ok(())
 }
 
-/// Builds the transaction that deletes one cluster. If the cluster is kept, and the tenant's kept clusters then exceed
-/// `KEPT_MAX` or its storage budget, clusters that the tenant has deleted earlier are deleted for good.
+/// Builds the transaction that deletes one cluster. Keeping this cluster may take the tenant's kept clusters over
+/// `KEPT_MAX`, or over the tenant's limit of stored bytes. In that case clusters that the tenant has deleted earlier
+/// are deleted for good.
 pub(super) fn plan_deletion(
     api: &Api,
     view: &View,

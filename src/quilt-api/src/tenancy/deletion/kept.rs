@@ -14,18 +14,19 @@ use crate::response::refuse;
 
 pub(super) const KEPT_SECS: u64 = 24 * 3600;
 
-/// The stored form of a deleted cluster. A record like this counts against the storage budget of the tenant in its
-/// top-level field `tenant_id`. This one has no such field, so it counts against no budget.
+/// The stored form of a deleted cluster. It counts against no tenant's storage limit, because a record is charged to
+/// the tenant in its top-level field `tenant_id`, and this one has no such field.
 #[derive(Serialize, Deserialize)]
 pub(super) struct KeptCluster {
     pub(super) cluster: Cluster,
     /// Unix seconds.
     pub(super) deleted_at: u64,
-    /// Whether it was deleted with its tenant, and so comes back with it.
+    /// Whether the cluster was deleted together with its tenant. If so, undeleting the tenant undeletes the cluster
+    /// too.
     pub(super) with_tenant: bool,
 }
 
-/// A kept record that has been read, with its key and revision.
+/// A stored record of a deleted cluster or tenant, with its store key and revision.
 pub(super) struct Kept<T> {
     key: Key,
     revision: Revision,

@@ -1,9 +1,9 @@
 //! Deletes and undeletes clusters and tenants.
 //!
-//! A deleted cluster leaves the directory of clusters and gets a *mark*, a record which says that its data has to be
-//! dropped. While it also has a *kept* record, the drop waits and the cluster can be undeleted. The kept record expires
-//! by itself. A cluster that has a mark but no kept record is deleted *for good*: that is final, so any replica that
-//! sees it may drop the data, any number of times.
+//! A deleted cluster is removed from the stored list of clusters and gets a *mark*, a record which says that its data
+//! has to be dropped. It may also get a *kept record*, from which it can be undeleted. The data stays until that record
+//! is deleted or expires. A cluster that has a mark but no kept record is deleted *for good*: that is final, so any
+//! replica that sees this state may drop the data, any number of times.
 //!
 //! - `clusters`, `tenants`: the routes that delete, list and undelete.
 //! - `kept`: the kept records.
@@ -24,7 +24,7 @@ use crate::request::call::Call;
 use crate::request::query::query_value;
 use crate::response::refuse::{self, clip};
 
-/// The resource of the marks.
+/// The resource name in the store keys of the marks.
 const MARKS: &str = "doomedclusters";
 
 /// A transaction that deletes clusters or a tenant. Its answer is the ids of the clusters that it deletes for good.

@@ -28,7 +28,8 @@ use crate::response::refuse;
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 const DROP_INTERVAL: Duration = Duration::from_secs(10);
 const DEADLINE: Duration = Duration::from_secs(10);
-/// This much data of deleted clusters is kept even on a full disk, because dropping it would not help.
+/// When a disk is nearly full, kept clusters are deleted for good until they have at most this many bytes together.
+/// Dropping the rest would free too little to help.
 const FULL_DISK_BYTES_MAX: i64 = 16 << 20;
 
 /// Runs both loops whenever this replica leads, until `stop` completes.
@@ -137,8 +138,8 @@ pub(crate) async fn shrink_kept(api: &Api, bytes_max: i64) -> Result<(), Problem
     Ok(())
 }
 
-/// Drops the data of the clusters that are deleted for good in `view`. Such a deletion is final, so `view` may be of
-/// any age.
+/// Drops the data of the clusters that are deleted for good in `view`. Such a deletion is final, so a stale `view` does
+/// no harm.
 pub(crate) async fn finish_drops(replica: &Replica, view: &View) -> Result<(), Problem> {
     let kept = view.revisions(&kept::prefix(DELETED_CLUSTERS)?)?;
     let kept: HashSet<&str> = kept.iter().map(|(key, _)| key.parts().name).collect();

@@ -1,5 +1,5 @@
-//! Deletes and undeletes tenants with their keys and clusters, and lists the deleted ones. A deleted tenant is *kept*
-//! for a day, during which it can be undeleted, unless it is deleted for good.
+//! Deletes and undeletes tenants with their API keys and clusters, and lists the deleted ones. A deleted tenant is
+//! *kept* for a day, during which it can be undeleted. A deletion *for good* keeps nothing.
 
 use quilt_api_types::clusters::Undelete;
 use quilt_api_types::tenants::{DeletedTenant, DeletedTenants, Tenant};
@@ -45,7 +45,8 @@ fn find(api: &Api, view: &View, id: &str) -> Result<Option<Kept<KeptTenant>>, Pr
     Ok(kept::read(api, view, &KeyPrefix::exact(&key))?.pop())
 }
 
-/// Removes a tenant with its policy, its keys and its clusters. `keep_since` is `None` for a deletion for good.
+/// Removes a tenant with its *policy* (its storage limits and Pod Security level), its API keys and its clusters.
+/// `keep_since` is the time of the deletion, or `None` for a deletion for good.
 fn remove(view: &View, id: &str, keep_since: Option<u64>, deletion: &mut Deletion) -> Result<(), Problem> {
     let (tenant, key, revision) = find_tenant(view, id)?;
     if id == BUILT_IN_TENANT {

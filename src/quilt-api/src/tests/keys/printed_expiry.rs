@@ -59,7 +59,7 @@ async fn wall_time_refuses_a_key_but_does_not_delete_it() {
     set_field(&plane, &record, "expires_at", json!(1)).await;
     plane.send("GET", "/api/clusters", &[("X-Api-Key", &secret)], "").await.refused(401, "UNAUTHORIZED");
 
-    // Creating a key deletes the keys that have expired in cluster time.
+    // Creating a key deletes only the keys that have expired in cluster time, so the first key stays.
     create_key(&plane).await;
     assert!(plane.view().await.get(&record).expect("readable").is_some());
 }

@@ -1,4 +1,5 @@
-//! Tests the keys and join tokens that a short-lived credential (a tenant token, or a key with an expiry) has created.
+//! Tests the API keys and *join tokens* (with which nodes register) that a short-lived credential has created. Such a
+//! credential is a JWT of the tenant (a *tenant token*), or an API key with an expiry.
 
 use quilt_kube_api::access::authn::PresentedKeys;
 use serde_json::{Value, json};
@@ -16,8 +17,8 @@ fn text<'a>(answer: &'a Value, field: &str) -> &'a str {
     answer[field].as_str().expect("a text")
 }
 
-/// The keys that a short-lived credential creates, the keys that those create, and their join tokens all expire with
-/// that credential, and are revoked with it.
+/// A short-lived credential creates a key, that key creates another, and the second key creates a join token. All three
+/// expire with the first credential, and are revoked with it.
 #[tokio::test]
 async fn what_a_short_lived_credential_creates_ends_with_it() {
     let plane = Plane::start().await;

@@ -81,7 +81,7 @@ impl World {
         (text, sorted_by_kind(objects.collect()))
     }
 
-    /// Changes an object as controllers do: without a record of who owns the fields.
+    /// Changes an object as controllers do: without an entry in `managedFields`.
     async fn change_as_controller(&self, key: Key, change: impl FnOnce(&mut Value)) {
         let record = self.next().view().await.get(&key).expect("readable").expect("it exists");
         let mut object = StoredObject::parse(key, &record).expect("an object");
@@ -151,8 +151,8 @@ async fn an_export_is_what_was_applied() {
     }
 }
 
-/// Later changes by a user are exported. A debug container is not, nor an object to which an operator has copied the
-/// application's label.
+/// Changes that a user makes after the apply are exported. A debug container is not, nor an object to which a
+/// Kubernetes operator has copied the label that marks the application's objects.
 #[tokio::test]
 async fn an_export_has_later_changes() {
     const POD: &str = "/api/v1/namespaces/default/pods/p";

@@ -1,5 +1,6 @@
-//! Tests pruning, which deletes the objects that have left an application's manifest. It deletes exactly the objects
-//! that its report lists, and no deletion cascades to an object that a user has asked for.
+//! Tests *pruning*: applying a manifest also deletes the application's objects that are no longer in that manifest. It
+//! deletes exactly the objects that the response (the *report*) lists, and no deletion cascades to an object that a
+//! user has asked for.
 //!
 //! An *application* is the named set of objects that were applied together. A *definition* is a
 //! CustomResourceDefinition.

@@ -45,8 +45,8 @@ impl World {
     }
 }
 
-/// The field manager `quilt-apply` stands for a manifest that an earlier release has applied. That release recorded the
-/// manager as the owner of `stringData`.
+/// Here, creating the Secret as the field manager `quilt-apply` simulates a manifest that an earlier release has
+/// applied. That release recorded this manager as the owner of `stringData` instead of `data`.
 #[tokio::test]
 async fn a_key_of_a_secret_is_removed_whoever_has_created_it() {
     for tool in ["quilt-apply", "kubectl-client-side-apply", "kubectl", "kubectl-create"] {

@@ -64,7 +64,8 @@ async fn malformed_options_are_refused() {
     assert_eq!(world.plane.view().await.revision(), before, "something was stored");
 }
 
-/// Objects of manifests are looked up in the cluster that the query names, before other parameters are checked.
+/// The routes that read or delete applied objects need the query parameter `cluster_id`. They look the object up in
+/// that cluster before they check other parameters.
 #[tokio::test]
 async fn manifest_queries_need_a_cluster() {
     let world = World::start().await;
@@ -92,7 +93,7 @@ async fn manifest_queries_need_a_cluster() {
     }
 }
 
-/// Without a leader, requests are held until their deadline. Then the error says when to try again.
+/// Without a leader, requests wait until their deadline. Then the error says when to try again.
 #[tokio::test]
 async fn every_route_waits_for_a_leader() {
     let replica = Replica::open(Options::new(ReplicaId(1), "memory"), Parts::memory(), None).await.expect("opens");

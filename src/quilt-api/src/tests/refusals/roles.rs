@@ -47,7 +47,7 @@ async fn roles_decide_on_every_route() {
     }
 }
 
-/// The role `view` opens only routes that do not write, and only an owner can create keys or clusters.
+/// The role `view` allows only routes that do not write, and only the role `owner` can create keys or clusters.
 #[test]
 fn roles_are_as_documented() {
     let operations_with_role = |role: Role| {

@@ -1,6 +1,6 @@
-//! Tests what the catalog, which lists a cluster's volume backups, says about them, and how a node's reports about them
-//! change that. The *epoch* of a control plane changes with each restore of its state, and a restored *copy* can share
-//! the bucket with its original.
+//! Tests what the *catalog*, which lists a cluster's volume backups, says about them, and how a node's reports about
+//! them change that. Nodes make the backups with restic, into an S3 bucket. The *epoch* of a control plane changes with
+//! each restore of its state, and a restored *copy* can share the bucket with its original.
 
 use axum::body::Body;
 use quilt_api_types::volume_backups::VolumeStatus;

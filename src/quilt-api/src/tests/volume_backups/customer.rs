@@ -1,5 +1,6 @@
-//! [`Customer`], the fixture of the backup tests: a tenant with one cluster and one node, on which the claim `data`
-//! asks for backups.
+//! [`Customer`], the fixture of the tests of volume backups: a tenant with one cluster and one node, on which the
+//! PersistentVolumeClaim `data` asks for backups. The node stores them in a restic *repository* in an S3 bucket, for
+//! which `Memory` stands in.
 
 use std::sync::Arc;
 

@@ -1,6 +1,9 @@
 //! Tests the limit on the size of a tenant's volume backups (its *budget*), and what happens to backups when files,
-//! namespaces, clusters and tenants are deleted. The *sweep* is the leader's periodic maintenance of the bucket. It has
-//! several jobs, and a *round* is one run of a job.
+//! namespaces, clusters and tenants are deleted.
+//!
+//! The backups are files in an S3 bucket. Deleted files stay in a *trash* directory for a week. The *sweep* is the
+//! leader's periodic maintenance of the bucket. It has several jobs, and a *round* is one run of a job. A *customer* is
+//! the fixture: a tenant with a cluster, a node, and a PersistentVolumeClaim that asks for backups.
 
 use std::sync::Arc;
 
@@ -310,7 +313,7 @@ async fn a_round_expires_or_purges_only_so_many_files_of_a_tenant() {
     }
 
     // One round deletes half of the files in the trash. Three other files stay too: the backup, its entry in the
-    // catalog (the list of backups), and the file that says which namespace owns the directory.
+    // catalog (the list of backups), and the file that says which namespace the backups belong to.
     customer.sweep(0).await;
     assert_eq!(customer.store.count_paths_with(&customer.node.cluster), FILES_PER_ROUND + 3);
 

@@ -1,4 +1,5 @@
-//! [`Memory`]: a backup store in memory, into which tests can inject failures and pauses.
+//! [`Memory`]: an in-memory stand-in for the S3 bucket that holds volume backups. Tests can inject failures and pauses
+//! into it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -46,7 +47,8 @@ impl Memory {
         self.0.lock().files.keys().filter(|path| path.contains(part)).count()
     }
 
-    /// Counts the copies of the snapshot `x`, also in the trash.
+    /// Counts the copies of the restic snapshot file with the content `x`, which the tests use as their backup. Copies
+    /// in the directory of deleted files count too.
     pub(super) fn count_snapshots(&self) -> usize {
         self.count_paths_with(&format!("snapshots/{}", super::HASH))
     }

@@ -1,5 +1,5 @@
 //! Tests which PersistentVolumeClaims raise the alarm for overdue or damaged backups, and when. The *survey* finds
-//! these claims, and a *round* is one run of it.
+//! these claims, and a *round* is one run of it. The *period* of a claim is the interval at which it asks for backups.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const HOUR: u64 = 3_600;
 /// The age at which the last backup of a claim with a period of one hour becomes overdue.
 const LIMIT: u64 = 2 * HOUR + 30;
 
-/// A tenant whose claim `data` asks for a backup every hour. No Pod has used it.
+/// A tenant whose claim `data` asks for a backup every hour. No Pod has used the claim yet.
 struct Bench {
     customer: Customer,
     survey: ClaimSurvey,
@@ -183,7 +183,7 @@ async fn a_failed_verification_is_an_alarm_at_once() {
     let failed = json!({"backed_up_at": START, "maintenance": {"is_failed": true}});
     let damaged = json!({"backed_up_at": START, "is_damaged": true});
 
-    // Without a backup schedule, a failed verification raises no alarm, because the claim's backups would never be
+    // For a claim without a backup schedule, a failed verification of its backups raises no alarm. They would never be
     // verified again, so nothing would end the alarm. Known damage raises the alarm in any case.
     for (every, status, expected) in
         [("1h", &failed, 1), ("1h", &damaged, 1), ("off", &failed, 0), ("off", &damaged, 1)]
@@ -234,7 +234,7 @@ async fn a_tenant_with_many_claims_neither_delays_nor_hides_another() {
         bind_damaged(&bench.customer, name).await;
     }
 
-    // With a time budget of zero, a round reads one claim of each cluster.
+    // The survey was given zero time for each cluster, so a round reads only one claim of each.
     for expected in [2, 3, 4, 5, 6, 7, 8, 8] {
         assert_eq!(bench.judge(0).await.at_risk, expected);
     }

@@ -1,4 +1,5 @@
-//! Tests an undelete of backups in the middle of other work on the same files.
+//! Tests the undelete of volume backups, which restores their deleted files, in the middle of other work on the same
+//! files.
 
 use futures::FutureExt;
 use serde_json::json;

@@ -1,5 +1,6 @@
-//! Tests the volume backups of a control plane and its restored copy, which share one bucket. The *epoch* is a number
-//! that distinguishes the two: the original has the epoch 0, and each restore starts a new epoch.
+//! Tests the volume backups of a control plane and of a *copy* that was restored from a backup of its state. Both use
+//! the same S3 bucket. The *epoch* is a number that distinguishes the two: the original has the epoch 0, and each
+//! restore starts a new epoch.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
-//! Tests that slow and large transfers of backup files leave room for other tenants. Uploads and transfers each have a
-//! *pool*: a limited capacity that all tenants share.
+//! Tests that slow and large transfers of backup files leave room for other tenants. Their buffers come from two
+//! *pools*, limited amounts of memory that all tenants share: one for the bytes that nodes upload, and one for
+//! transfers to and from the S3 bucket.
 
 use std::convert::Infallible;
 

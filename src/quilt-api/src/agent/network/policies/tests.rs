@@ -1,5 +1,5 @@
-//! Compares resolved NetworkPolicies with a plain model, which answers "may A connect to B on this port?" directly from
-//! the objects.
+//! Compares *resolved* NetworkPolicies, whose selectors have been turned into address ranges, with a plain model. The
+//! model answers "may A connect to B on this port?" directly from the objects.
 
 use std::net::Ipv4Addr;
 
@@ -225,7 +225,8 @@ fn change(rng: &mut Rng, model: &mut Model, policies: &mut Policies) -> Affected
     }
 }
 
-/// A node asks again only after a change that affects it, so a missed invalidation fails this test too.
+/// The test fetches a node's rules again only after `Policies` has reported the node as affected by a change. So the
+/// test also fails if such a report is missing.
 #[test]
 fn policies_allow_what_the_model_allows() {
     let mut verdicts = [0_u32; 2];
