@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use thiserror::Error;
 
-/// The name of the file, in the directory of a pod, from which the agent resumes the pod.
+/// The name of the file, in the directory of a pod, that stores the pod's state for the next start of the agent.
 pub(crate) const POD_RECORD: &str = "pod.json";
 
 #[derive(Debug, Error)]

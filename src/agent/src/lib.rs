@@ -1,7 +1,8 @@
 //! The node agent: it makes a host a node of a Quilt cluster, and runs the pods that are placed on it.
 //!
 //! It uses only the public HTTP API, without Raft or storage, and does not know which replica leads. Its client fails
-//! over between the [`replicas`], whose addresses it learns from the replicas that it is configured with.
+//! over between the [`replicas`] of the control plane. It is configured with some of their addresses, and learns the
+//! others from those replicas.
 //!
 //! # How to read this crate
 //!
@@ -28,11 +29,11 @@
 //! join ──► session ───┬─► heartbeat   every 10 s
 //!  (identity on disk) ├─► sync        long poll of the objects ─────► supervisor (a task for each pod) ──► runtime, report
 //!                     ├─► tokens      of service accounts, for the volumes of pods
-//!                     ├─► network     with real containers: routes, Services, policies and DNS
+//!                     ├─► network     with real containers (runtime `cri`): routes, Services, policies and DNS
 //!                     ├─► devices     with real containers: the device plugins
 //!                     ├─► csi         with real containers: the CSI drivers
 //!                     ├─► eviction    with real containers: evicts pods when the node is short of a resource
-//!                     ├─► gateway     the API, as containers reach it
+//!                     ├─► gateway     a TCP proxy through which containers reach the API
 //!                     └─► kubelet     HTTPS endpoint
 //!                          ├─► metrics     of the agent, the host and containers
 //!                          ├─► logs        of containers
@@ -45,7 +46,8 @@
 //!   the control plane is down. A parent process of each container, its [`keeper`], stores the exit code meanwhile.
 //! - *The control plane says that the node is removed*: the agent removes its pods and their network, and exits with
 //!   [`AgentError::NodeRemoved`]. If it is started again with a valid join token, it joins as a new node.
-//! - *The host is a copy of another*: the agent is refused, stops its pods, and does not start again until it is reset.
+//! - *The host is a copy of another*, such as a cloned virtual machine: the control plane refuses the agent, which
+//!   stops its pods and does not start again until the host is reset.
 //! - *The control plane is unavailable*, or another server answers in its place: pods keep running, and reports are
 //!   sent later.
 //! - *The control plane is restored from a backup*: the agent repeats the reports that were lost, and starts no pod
@@ -147,8 +149,8 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
     result
 }
 
-/// Removes the containers and the network of a node that is no longer in its cluster. Images and the data of
-/// PersistentVolumeClaims stay.
+/// Removes the containers and the pod network (links, routes and firewall rules) of a node that is no longer in its
+/// cluster. Images and the data of PersistentVolumeClaims stay.
 async fn remove_former_node(options: &AgentOptions, data: &DataDirectory) -> Result<(), AgentError> {
     if options.runtime != RuntimeKind::Cri {
         return Ok(());
@@ -250,7 +252,7 @@ impl NodeSetup<'_> {
 
     async fn stop_pods(&self, session: &Session, tasks: &mut JoinSet<()>) -> Result<(), AgentError> {
         // Return early if no pod is left to stop. A service manager restarts the agent of a removed node again and
-        // again, and `open_pods` must not set up the network each time.
+        // again, and `open_pods` must not set up the pod network each time.
         if !self.data.join("pods").exists() {
             return Ok(());
         }
@@ -263,7 +265,8 @@ impl NodeSetup<'_> {
     }
 }
 
-/// Serves device plugins and CSI drivers until it is dropped, unless a kubelet or another agent of this host does.
+/// Serves device plugins and CSI drivers until the future is dropped, unless a kubelet or another agent of this host
+/// already serves them.
 async fn serve_plugins(pods: Arc<Pods>) {
     match devices::listen().await {
         Ok((_lock, listener)) => {

@@ -32,7 +32,7 @@ pub enum OnShutdown {
     StopPods,
 }
 
-/// Delays between restarts of a container that keeps exiting: none, then `initial`, which doubles up to `max`.
+/// The delays before the restarts of a container that keeps exiting: first none, then `initial`, doubling up to `max`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestartBackoff {
     /// The delay of the second restart. The first one is immediate, as with a kubelet.

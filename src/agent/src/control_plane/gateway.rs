@@ -41,7 +41,7 @@ pub const NAME_HEADER: &str = "x-quilt-gateway";
 pub struct Gateway {
     pub listener: TcpListener,
     pub replicas: Replicas,
-    /// The name by which a program distinguishes this gateway from others that may have the port.
+    /// The value of `NAME_HEADER`. It lets a program find out whether this gateway or another one listens on a port.
     pub name: String,
     /// The gateway ends after this time without a connection.
     pub idle_timeout: Option<Duration>,

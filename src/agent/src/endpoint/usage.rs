@@ -116,7 +116,7 @@ impl Reading {
 }
 
 fn running_containers(pods: &Pods) -> Vec<MeasuredContainer> {
-    // A runtime without a `pod_host` only simulates its pods, so they use nothing.
+    // `pod_host` is `None` for a runtime that only simulates its pods. Such pods use no CPU or memory.
     if pods.runtime.pod_host().is_none() {
         return Vec::new();
     }

@@ -2,17 +2,17 @@
 //!
 //! ```text
 //! agent.lock         locked while an agent uses the directory
-//! ca.json            the CAs that have replaced those in the options
-//! registration.json  a registration without a response yet
+//! ca.json            the control plane's new CAs, which replace those given on the command line
+//! registration.json  the request that registers the node, until its response has arrived
 //! identity.json      ID, name and token of the node
 //! control-plane      the id of the control plane that has last accepted the node
 //! host.json          the ID that distinguishes this host from a copy of it
-//! refused            exists if another host runs this node
+//! refused            exists if the control plane has refused this host, because another host runs the node
 //! kubelet.{crt,key}  the certificate of the kubelet endpoint
 //! gateway.port       the port at which containers reach the API
 //! replicas.json      the replicas that the agent has learned
 //! restart            the control plane's last request that the agent restart
-//! finished/          the last reports of pods that have finished and were deleted
+//! finished/          the last status reports of pods that have finished and were deleted
 //! pods/<uid>/        a pod: its state, its volumes and its logs
 //! ```
 
@@ -51,7 +51,8 @@ impl Identity {
     }
 }
 
-/// A registration in progress. Sending it again with the same key and body returns the first response, with the token.
+/// A request to register the node. Sending it again with the same key and body returns the first response, with the
+/// node's token.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Registration {
     pub(crate) cluster: String,

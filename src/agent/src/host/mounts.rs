@@ -103,8 +103,8 @@ fn parse_entries(mountinfo: &[u8]) -> impl Iterator<Item = Entry<'_>> {
     })
 }
 
-/// Returns the `options` that the mount at `point` has in the mount table `own`, but that a mount of the same files
-/// lacks in the mount table `other`.
+/// Compares two mount tables. Of `options`, returns each that is set on the mount at `point` in the table `own`, and is
+/// missing from a mount of the same files in the table `other`.
 pub(crate) fn find_lost_options<'a>(own: &[u8], other: &[u8], point: &Path, options: &[&'a str]) -> Vec<&'a str> {
     let Some(source) = parse_entries(own).filter(|entry| entry.point == point).last() else { return Vec::new() };
     let copies: Vec<Entry<'_>> = parse_entries(other)

@@ -9,8 +9,8 @@ use crate::error::AgentError;
 use crate::host::identity::DataDirectory;
 
 const RECORD: &str = "storage.json";
-/// The root is this subdirectory of the given path. A volume can name and delete any directory in the root, so the root
-/// must never hold the user's files.
+/// The root is this subdirectory of the configured path, so that it never holds the user's own files. That matters
+/// because a PersistentVolume can name any directory in the root, and deleting the volume can delete that directory.
 const SUBDIRECTORY: &str = "quilt-volumes";
 
 /// Returns the root that was recorded at the last start of the agent. `None` if that root was in the data directory.

@@ -1,16 +1,16 @@
 //! Container logs: their files, and requests for them.
 //!
 //! Each line of a file is `<time> <stdout|stderr> <F|P> <text>`, the format of container runtimes (CRI). `F` marks a
-//! full line, and `P` a part of a line that was too long. Each *run* of a container has its own file `<restart
-//! count>.log`, which is rotated to `<restart count>.log.1`. A *follower* is a client that keeps reading while the log
-//! grows.
+//! full line, and `P` a part of a line that was too long. Each *run* of a container, from a start to its exit, has its
+//! own file `N.log`, where N is the restart count. That file is rotated to `N.log.1`. A *follower* is a client that
+//! keeps reading while the log grows.
 //!
 //! | module | job |
 //! | --- | --- |
 //! | [`request`] | parses the request for a log |
 //! | [`stream`] | reads and follows a log |
 //! | [`write`](mod@write) | writes and rotates the log of a process |
-//! | [`shared`] | puts the logs of real containers where log collectors look for them |
+//! | [`shared`] | puts the logs of containers that run from images where log collectors look for them |
 //! | [`inotify`] | waits for changes of files |
 
 pub(crate) mod inotify;

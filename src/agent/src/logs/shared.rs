@@ -1,5 +1,5 @@
-//! Puts the logs of real containers where log collectors look for the logs of a kubelet. That place is *shared* with
-//! other agents and kubelets of the host.
+//! Puts the logs of containers that run from images where log collectors look for the logs of a kubelet. That place is
+//! *shared* with other agents and kubelets of the host. `DATA` is the agent's data directory:
 //!
 //! ```text
 //! /var/log/pods/NAMESPACE_POD_UID/CONTAINER/N.log

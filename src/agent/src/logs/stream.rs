@@ -20,7 +20,7 @@ const BLOCK_BYTES: usize = 64 * 1024;
 /// The line that a follower gets in place of the files that were deleted before it had read them.
 const GAP: &[u8] = b"quiltd: a part of the log is missing here: it was rotated away before this client had read it\n";
 
-/// Sends the log of a run until its end, until the limit, or until the receiver is dropped.
+/// Sends the log of a run until its end, until `read.limit_bytes` is reached, or until the receiver is dropped.
 pub(crate) async fn send(log: Arc<ContainerLog>, run: u32, read: ReadOptions, sender: mpsc::Sender<io::Result<Bytes>>) {
     if let Err(error) = copy(&log, run, &read, &sender).await {
         let _dropped = sender.send(Err(error)).await;
@@ -47,7 +47,8 @@ async fn copy(
 
     let mut block = vec![0_u8; BLOCK_BYTES];
     loop {
-        // Read the state before the file: if the log was complete by then, the end of the file is the end of the log.
+        // Read the log's state before reading the file: if the state says that the log is complete, the end of the file
+        // is the end of the log.
         let before = *written.borrow_and_update();
         let count = file.read(&mut block)?;
         if count > 0 {
@@ -97,7 +98,7 @@ async fn copy(
     }
 }
 
-/// Opens the rotated and the current file of a run. Also returns the state of the log at that moment.
+/// Opens the rotated and the current file of a run. Also returns the state that the log had while they were opened.
 async fn open_all(log: &ContainerLog, run: u32) -> io::Result<(Vec<File>, Written)> {
     let mut written = log.written.subscribe();
     // The log is not rotated while this guard is held.

@@ -44,7 +44,7 @@ pub(crate) struct NodeInfo {
     pub(crate) allocatable: Option<Strings>,
     system: SystemInfo,
     network: NodeNetwork,
-    /// Whether the node runs real containers. Only then does it have a network for pods, and GPUs to give them.
+    /// Whether the node runs containers from images. Only then does it have a network for pods, and GPUs to give them.
     runs_images: bool,
 }
 
@@ -140,8 +140,8 @@ pub(crate) async fn join(
     }
 
     if let Some(identity) = data.retired_identity().filter(|retired| retired.cluster == options.cluster) {
-        // An identity is retired when its node is removed, as by the deletion of its cluster. If that deletion was
-        // undone, the identity's token is valid again.
+        // The agent sets the identity file aside ("retires" it) when its node is removed, for example by the deletion
+        // of the cluster. If that deletion was undone, the identity's token is valid again.
         let session = Session::new(control.clone(), &identity);
         if session.allocation().await.is_ok() {
             info!(node = %identity.name, "the node is in its cluster again: resuming as that node");

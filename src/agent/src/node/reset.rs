@@ -26,7 +26,7 @@ const OWN_NAMES: &str = "ca.json cni containerd control-plane csi devices.json f
     identity.json identity.removed.json kubelet.crt kubelet.key network pods refused registration.json registries \
     replicas.json restart storage.json volumes";
 
-/// The data directory of an agent that does not run, and cannot start until this is dropped.
+/// The locked data directory of a stopped agent. The agent cannot start until this value is dropped.
 #[derive(Debug)]
 pub struct Reset {
     path: PathBuf,
@@ -66,8 +66,8 @@ impl Reset {
             .map_or(0, |names| names.iter().filter(|name| !name.starts_with('.')).count())
     }
 
-    /// Removes the Pods, the images and the network. The node's identity and the data of claims stay. Calls `done` with a
-    /// sentence after each step.
+    /// Removes the Pods, the images and the pod network. The node's identity and the data of PersistentVolumeClaims
+    /// stay. Calls `done` with a sentence after each step.
     ///
     /// # Errors
     /// A step has failed. A later run continues there.
@@ -119,8 +119,8 @@ impl Reset {
     }
 }
 
-/// Removes the containers of a stopped agent and ends its containerd. Its images and data stay, and so does its network.
-/// The directory may have been deleted.
+/// Removes the containers of a stopped agent and ends its containerd. Its images, its data and its pod network stay.
+/// `data_dir` need not exist any more.
 ///
 /// # Errors
 /// The agent runs, or a step has failed.

@@ -19,7 +19,8 @@ use crate::error::AgentError;
 use crate::host::certificate::KubeletCertificate;
 use crate::host::identity::{DataDirectory, Successor};
 
-/// The time limit for a change of the CAs, which must not delay heartbeats until the node counts as dead.
+/// The time limit for a change of the CAs. Heartbeats wait for the change, and must not be delayed so long that the
+/// node counts as dead.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// CA certificates in PEM format.

@@ -1,7 +1,7 @@
 //! Decides whether a Pod fits on this node, as a kubelet does. Pure.
 //!
-//! The node has to check, because a Pod can name its node without asking a scheduler. The limits are those in the Node
-//! object, which the scheduler uses too.
+//! The node has to check, because a Pod can set `spec.nodeName` and so bypass the scheduler. The limits are those in
+//! the Node object, which the scheduler uses too.
 
 use quilt_values::amounts::{Amounts, List};
 use quilt_values::labels::Labels;

@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | [`sync`] | the main loop: starts, updates and stops a supervisor for each placement |
+//! | [`sync`] | the main loop: starts, updates and stops the task that runs the pod of each placement |
 //! | [`objects`] | downloads the Pods of the node and the objects that they refer to |
 //! | [`admission`] | decides whether a new Pod fits on the node |
 //! | [`report`] | sends the status of each pod to the control plane |

@@ -95,8 +95,9 @@ pub(crate) async fn run(
                 repeat_after = (repeat_after * 2).min(REPEAT_AFTER_MAX);
             }
             result = observed.changed() => if result.is_err() { return; },
-            // Build the report again when the assignment changes, because the conditions of readiness gates may have
-            // changed. A dropped sender must not end this task, which still has to send the last report.
+            // Build the report again when `assignment` (the control plane's view of the Pod) changes, because the
+            // conditions of readiness gates may have changed. A dropped sender must not end this task, which still has
+            // to send the last report.
             () = changed(&mut assignment) => {}
         }
     }

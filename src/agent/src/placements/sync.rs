@@ -87,7 +87,7 @@ pub(crate) struct Sync {
     desired: Option<Vec<Assignment>>,
     /// The Node object, if the runtime enforces resources and Pods therefore have to fit on the node.
     limits: Option<Arc<Value>>,
-    /// Placements without a pod on this host whose end was reported already, and the tasks that report it.
+    /// The tasks that report, or have reported, the end of a placement that has no pod on this host, by placement ID.
     reported_ended: BTreeMap<String, JoinHandle<()>>,
     finished: Finished,
     /// Receives the uids of pods that have stopped.
@@ -128,7 +128,8 @@ impl Sync {
     /// Runs until the node is removed.
     pub(crate) async fn run(&mut self) -> Result<(), AgentError> {
         let (sender, mut lists) = mpsc::channel(1);
-        // The Node says how much fits on it, which matters only where requests are enforced.
+        // The Node object says how many resources Pods may request. That matters only if the runtime enforces
+        // resources.
         let reads_node = self.supervisor.runtime.resource_control().is_some();
         let poll = tokio::spawn(poll(self.session.clone(), reads_node, sender));
 
@@ -188,7 +189,8 @@ impl Sync {
         self.desired = Some(desired);
     }
 
-    /// Lets the end of a pod be reported again if the control plane has received the report but does not reflect it.
+    /// Forgets each delivered report of a pod's end that the control plane's Pod does not reflect, as after a restore
+    /// from a backup. The end is then reported again.
     fn forget_lost_reports(&mut self) {
         for assignment in self.desired.iter().flatten().filter(|assignment| assignment.pod.ended_phase().is_none()) {
             if self.reported_ended.get(&assignment.placement_id).is_some_and(JoinHandle::is_finished) {
@@ -210,7 +212,8 @@ impl Sync {
             }
         }
 
-        // Pods that end or shrink make room for pods that grow, so resizes get a second pass. New pods come last.
+        // Pods that end or shrink make room for pods that grow, so a resize that does not fit is tried a second time.
+        // New pods are started last.
         let (known, new): (Vec<_>, Vec<_>) = desired.iter().partition(|it| self.pods.contains_key(&it.pod.uid));
         let mut deferred = known;
         for _ in 0..2 {
@@ -241,7 +244,7 @@ impl Sync {
         pods.filter(|other| other.uid != pod.uid && other.ended_phase().is_none()).collect()
     }
 
-    /// Passes the changes of a Pod on to its supervisor. Returns `false` if a resize has to wait.
+    /// Passes the changes of a Pod on to the task that runs it. Returns `false` if a resize has to wait.
     fn update(&self, sent: &Assignment) -> bool {
         let Some(managed) = self.pods.get(&sent.pod.uid) else { return true };
         let mut assignment = sent.clone();
@@ -265,8 +268,8 @@ impl Sync {
         assignment.pending_resize.is_none()
     }
 
-    /// Decides whether the node runs a Pod. A Pod that has started here before, and whose state on disk the node has
-    /// lost since, is not checked against the other Pods again.
+    /// Decides whether the node runs a Pod. A Pod that has started here before is not checked against the other Pods
+    /// again. That case occurs when the node has lost the Pod's state on disk.
     fn admit(&self, pod: &Pod) -> Result<(), Refusal> {
         self.supervisor.runtime.admit(pod)?;
 
@@ -403,8 +406,8 @@ impl Sync {
             let seen = handle.observed.borrow().clone();
 
             if self.session.is_removed() {
-                // Record a pod that has run and whose policy allows no restart as finished. The deletion of the cluster
-                // may be undone later, and the pod must not run again then.
+                // If the pod has run and its policy allows no restart, record it as finished. The deletion of the
+                // node's cluster may be undone later, and the pod must not run again then.
                 let has_run = seen.records().any(|record| record.container_id.is_some());
                 if has_run && !assignment.pod.may_restart() && self.finished.find(&uid).is_none() {
                     self.finished
@@ -436,8 +439,8 @@ impl Sync {
             let ends = group.into_iter().map(|state| async move {
                 state.terminate(grace);
                 let _agent_stops = state.seen().wait_for(|seen| seen.progress != Progress::Active).await.is_err();
-                // Wait for the unmounts, because CSI drivers are critical pods and stop next. A volume that stays in
-                // use cannot be attached elsewhere for six minutes.
+                // Wait until the pod's CSI volumes are unmounted, because CSI drivers are critical pods and stop next.
+                // A volume that stays in use cannot be attached elsewhere for six minutes.
                 while self.supervisor.csi.list_pods().contains(&state.pod().uid) {
                     tokio::time::sleep(UNMOUNT_POLL_INTERVAL).await;
                 }

@@ -18,7 +18,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const NO_TOKENS_INTERVAL: Duration = Duration::from_secs(60);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Keeps the tokens in `assignment` valid as long as the pod runs.
+/// Keeps the tokens in `assignment`, which holds all that the node needs to run the pod, valid as long as the pod runs.
 pub(crate) async fn run(
     session: Session,
     assignment: watch::Sender<Assignment>,
@@ -72,7 +72,7 @@ async fn renew(session: &Session, assignment: &watch::Sender<Assignment>) {
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = sleep_by_wall_clock(SystemTime::now(), wait) => {}
-            // The sender lives as long as this task, so only a new key ends this wait.
+            // The sender lives as long as this task, so only a new signing key ends this wait.
             _changed = changes.wait_for(|now| now.token_key() != key.as_deref()) => {}
         }
     }

@@ -78,7 +78,7 @@ impl Assignment {
         self.references.clone().filter(|references| references.awaited.is_none())
     }
 
-    /// Identifies the key that signs new tokens. `None` until the control plane has sent it.
+    /// Identifies the key that signs new service account tokens. `None` until the control plane has sent it.
     pub(crate) fn token_key(&self) -> Option<&str> {
         self.references.as_ref().map(|references| references.token_key.as_str())
     }

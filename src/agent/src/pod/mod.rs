@@ -38,7 +38,7 @@ pub(crate) struct Pod {
     pub(crate) uid: String,
     pub(crate) metadata: Metadata,
     pub(crate) spec: PodSpec,
-    /// The conditions in the control plane. The agent keeps their transition times.
+    /// The Pod's conditions as the control plane stores them. The agent keeps their transition times in its reports.
     pub(crate) conditions: Vec<Value>,
     /// The phase in the control plane; empty if the Pod was restored from disk.
     pub(crate) phase: String,
@@ -96,8 +96,8 @@ pub(crate) struct PodSpec {
     pub(crate) active_deadline_seconds: Option<u64>,
     pub(crate) volumes: Vec<Volume>,
     pub(crate) service_account_name: Option<String>,
-    /// The name of the Node object, which may differ from the one that the agent has registered with: it has no capital
-    /// letters, and is unique.
+    /// The name of the Node object. It may differ from the name that the agent has registered with, because the Node's
+    /// name has no capital letters and is unique.
     pub(crate) node_name: String,
     pub(crate) readiness_gates: Vec<ReadinessGate>,
     pub(crate) priority: i32,
@@ -197,7 +197,7 @@ pub(crate) struct Container {
     pub(crate) stdin_once: bool,
     pub(crate) tty: bool,
     pub(crate) env: Vec<EnvVar>,
-    /// The sources of `envFrom`. Their variables are in the Pod's `References`.
+    /// The sources of `envFrom`. The variables that they define are kept separately, in `references::References`.
     pub(crate) env_from: Vec<Value>,
     pub(crate) ports: Vec<Port>,
     pub(crate) volume_mounts: Vec<VolumeMount>,

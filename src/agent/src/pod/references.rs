@@ -33,7 +33,8 @@ pub(crate) struct References {
     pub(crate) groups: BTreeMap<String, i64>,
     /// The volumes whose claims are block devices.
     pub(crate) devices: BTreeSet<String>,
-    /// Identifies the key that signs tokens. When it changes, the tokens of the pod have to be replaced.
+    /// Identifies the key that signs service account tokens. When it changes, the tokens of the pod have to be
+    /// replaced.
     pub(crate) token_key: String,
     pub(crate) registry_logins: Vec<RegistryLogin>,
     pub(crate) missing_pull_secrets: Vec<String>,
@@ -80,8 +81,8 @@ pub(crate) struct Directory {
     pub(crate) node: String,
     /// The name of the directory's PersistentVolume.
     pub(crate) volume: String,
-    /// The random name that identifies the attempt which has created the directory, as the control plane has recorded
-    /// it. `None` until the control plane has recorded the creation.
+    /// Each attempt to create the directory gets a random name. This is the name of the attempt that the control plane
+    /// has recorded as its creation. `None` until the control plane has recorded one.
     pub(crate) mark: Option<String>,
 }
 

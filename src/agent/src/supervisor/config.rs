@@ -54,7 +54,7 @@ fn report_failed_mount(state: &PodState, message: String) -> StartError {
     StartError { reason: state.profile().texts.failed_mount, message }
 }
 
-/// Creates the directories of the Pod's PersistentVolumeClaims (*claims*) that have never had one.
+/// Creates a directory on this node for each PersistentVolumeClaim (*claim*) of the Pod that has never had one.
 pub(super) async fn create_directories(state: &PodState) -> Result<(), StartError> {
     let Some(layout) = state.volume_layout() else { return Ok(()) };
     let references = state.references().unwrap_or_default();
@@ -223,8 +223,8 @@ pub(super) fn resolve(
     let pod = state.pod();
     let node = state.node_fields(&pod, layout);
 
-    // Refuse a pod with resource claims, because dynamic resource allocation is not supported. A pod that an earlier
-    // release has already started may go on.
+    // Refuse a pod with `spec.resourceClaims`, because dynamic resource allocation is not supported. A pod that an
+    // earlier release has already started may go on.
     if !pod.spec.resource_claims.is_empty() && state.seen().borrow().records().all(|it| it.container_id.is_none()) {
         let message = "this node cannot allocate the devices of spec.resourceClaims: ask a device plugin for them";
         return Err(StartError::configuration(message.to_owned()));

@@ -27,8 +27,8 @@ use crate::supervisor::{RunningContainer, changed, listening, resize, terminatio
 
 /// The minimum between SIGTERM and SIGKILL, even if the grace period is over. A kubelet has the same.
 const TERM_TO_KILL_MIN: Duration = Duration::from_secs(2);
-/// The delay before a container is replaced for a new image. A kubelet notices a new image about this late. Clients
-/// that change the image rely on that: they expect to read the Pod once more before its container is replaced.
+/// The delay before a container is replaced for a new image. A kubelet takes about this long to notice a new image.
+/// Clients that change the image rely on that: they expect to read the Pod once more before its container is replaced.
 const REPLACEMENT_DELAY: Duration = Duration::from_secs(1);
 
 /// Why the supervision of a container has ended.
@@ -189,7 +189,7 @@ impl ContainerSupervisor {
         Attempt { pod: self.state.pod(), container: &self.container, number, log }
     }
 
-    /// Lets clients find the container.
+    /// Registers the running container with its pod, so that clients of `exec` and `attach` can find it.
     pub(super) fn publish(
         &self,
         run: Box<dyn ContainerRun>,
@@ -274,8 +274,8 @@ impl ContainerSupervisor {
         info!(namespace = %pod.namespace, pod = %pod.name, container = %name, %reason, "stopping a container");
 
         let was_ready = self.state.container(self.slot).ready && !matches!(self.slot, Slot::Ephemeral(_));
-        // A Service without other endpoints sends traffic to a deleted Pod as long as it is ready. So its readiness
-        // probe goes on.
+        // Keep running the readiness probe of a deleted Pod, because a Service without other endpoints sends traffic to
+        // such a Pod as long as it is ready.
         let keeps_serving = cause == EndCause::Stopped && pod.deletion_requested();
         if !keeps_serving {
             self.state.update(self.slot, |record| record.ready = false);
@@ -336,7 +336,7 @@ impl ContainerSupervisor {
             }
         }
 
-        // A sidecar gets its signal only when the containers after it have ended.
+        // A sidecar gets SIGTERM only when the containers that started after it have ended.
         while let Some(hold) = &mut self.hold
             && self.stop.borrow().is_some()
         {
@@ -382,7 +382,8 @@ impl ContainerSupervisor {
             None
         };
 
-        // A program may exit with 0 at SIGTERM although it has not done its work. Under `OnFailure` it must run again.
+        // A program that the agent has stopped may exit with 0 at SIGTERM although it has not done its work. Under
+        // `OnFailure` it must therefore run again.
         let is_interrupted = self.state.pod().restart_policy_of(&self.container.name) == RestartPolicy::OnFailure
             && exit.code() == 0
             && *cause != EndCause::Exited

@@ -43,7 +43,7 @@ pub(super) async fn allocate(
     Ok(all)
 }
 
-/// Returns the devices that the container had in its last run, or allocates devices that no active pod has.
+/// Returns the devices that the container had before its restart, or allocates devices that no active pod has.
 async fn find_or_allocate(state: &PodState, slot: Slot, resource: &str, count: usize) -> Result<Allocation, String> {
     if let Some(known) = state.container(slot).devices.remove(resource) {
         return Ok(known);

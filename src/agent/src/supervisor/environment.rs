@@ -80,9 +80,9 @@ pub(super) fn build(
 
     let resolved: BTreeMap<&str, &str> = references.env(&container.name).collect();
 
-    // First come the variables of `envFrom`. They include those that `env` sets again, because `PATH=$(PATH):/x` refers
-    // to the old value. They exclude those that `env` takes from an object: `resolved` has only their new value, which
-    // is set below.
+    // First set the variables of `envFrom`. Include a variable that `env` sets again, because `PATH=$(PATH):/x` refers
+    // to the old value. Skip a variable that `env` sets with `valueFrom`: `resolved` has only its new value, which is
+    // set below.
     let from_objects: BTreeSet<&str> =
         container.env.iter().filter(|env| env.value_from.is_some()).map(|env| env.name.as_str()).collect();
     let mut bytes = 0;
@@ -284,7 +284,8 @@ mod tests {
         assert_eq!(without_source, Err("configmap \"all\" not found".to_owned()));
     }
 
-    /// Neither doubling a variable again and again, nor repeating a large one, takes more than a program could get.
+    /// Expansion fails once the variables exceed what `execve` accepts, whether a variable is doubled again and again
+    /// or a large one is repeated.
     #[test]
     fn expansion_is_bounded() {
         let doubled = |at: usize| json!({"name": format!("V{}", at + 1), "value": format!("$(V{at})$(V{at})")});

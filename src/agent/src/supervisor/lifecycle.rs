@@ -480,7 +480,8 @@ async fn refresh_volumes(state: &Arc<PodState>) {
                     state.show_volumes(&references, &created.unwrap_or_default());
                 }
 
-                // Only a runtime that starts containers without the control plane needs the stored copy.
+                // The stored copy of the references and tokens lets containers start while the control plane is down.
+                // Skip it if the runtime never does that.
                 if state.profile().control_plane_timeout.is_none() {
                     return Ok(());
                 }

@@ -1,5 +1,6 @@
-//! The life of pods, for every [runtime](crate::runtime). Each pod has a task that runs its containers and publishes
-//! their state. Only the directories of persistent volumes need the control plane.
+//! Supervises pods from start to removal, for every [runtime](crate::runtime). Each pod has a task that runs its
+//! containers and publishes their state. Of the code here, only that for the directories of persistent volumes needs
+//! the control plane.
 //!
 //! ```text
 //! lifecycle     order of init containers, sidecars and main containers; the deadline, eviction, a lost sandbox
@@ -64,8 +65,8 @@ use crate::supervisor::observation::{Eviction, Observation, Progress};
 use crate::supervisor::record::PodRecord;
 use crate::supervisor::stop::Stop;
 
-/// How often the runtime removes the remains of unknown pods. This is repeated because a sandbox may appear after its
-/// creation was given up.
+/// How often the runtime removes the sandboxes and containers of pods that the agent does not know. This is repeated
+/// because a sandbox may appear after the agent has given up waiting for its creation.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits how long a clean-up delays the start of pods.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -151,8 +152,8 @@ impl Pods {
     /// Resumes the pods that the previous run of the agent has left on disk.
     ///
     /// # Errors
-    /// Fails if the operating system cannot read a record. Going on without that Pod would have its containers and
-    /// mounts removed.
+    /// Fails if the operating system cannot read a record. If the agent went on without that Pod, its clean-up would
+    /// remove the Pod's containers and mounts.
     pub(crate) fn restore(self: &Arc<Self>) -> Result<Vec<PodHandle>, AgentError> {
         let Some(host) = self.runtime.pod_host() else { return Ok(Vec::new()) };
         let entries = match host.list_directories() {
@@ -308,7 +309,8 @@ pub(crate) fn kill_processes(directory: &Path) -> usize {
     killed
 }
 
-/// Waits for the next change. Never completes once the sender is dropped: the agent stops and leaves the pod running.
+/// Waits for the next change. Never completes once the sender is dropped, because that means that the agent is stopping
+/// and leaves the pod running.
 pub(crate) async fn changed<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
         std::future::pending::<()>().await;

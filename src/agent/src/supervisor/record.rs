@@ -288,8 +288,8 @@ impl PodState {
         self.change(|seen| seen.progress = progress);
     }
 
-    /// Changes the observed state. The change is written to disk before it is published, because a receiver may report
-    /// it or delete the pod's directory.
+    /// Changes the observed state. The change is written to disk before the receivers of `seen` learn of it, because a
+    /// receiver may report it to the control plane or delete the pod's directory.
     pub(super) fn change(&self, change: impl FnOnce(&mut Observation)) {
         self.observed.send_if_modified(|seen| {
             let before = seen.clone();

@@ -44,8 +44,8 @@ pub(super) async fn follow(state: &PodState) {
         if is_due {
             let result = Box::pin(apply(state, control, &pod)).await;
             if let Err(error) = result {
-                // The error is recorded only once for each resize. Its message has the current usage, so every retry
-                // would otherwise cause a write.
+                // The error is recorded only once for each resize. Its message has the current resource usage, so every
+                // retry would otherwise change the pod's state and write it again.
                 let refused_before = refused.replace(pod.clone());
                 if refused_before.is_none_or(|before| !pod.has_resources_of(&before)) {
                     state.change(|seen| seen.resize_error = Some(error));

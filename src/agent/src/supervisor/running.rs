@@ -1,4 +1,5 @@
-//! [`RunningContainer`]: a run of a container, for its supervisor, its probes and clients.
+//! [`RunningContainer`]: one *run* of a container, from a start to its exit. The task that supervises the container,
+//! its probes and the clients of `exec` and `attach` share it.
 
 use std::io;
 use std::sync::{Arc, OnceLock};

@@ -1,4 +1,5 @@
-//! The life of a pod's sandbox: it is prepared before each start, may be lost, and is released when the pod has ended.
+//! The life of a pod's sandbox: it is prepared before each start of a container, may be lost, and is released when the
+//! pod has ended.
 
 use std::sync::Arc;
 
@@ -32,8 +33,8 @@ pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
         return Ok(false);
     }
 
-    // Wait for a clean-up of the sandboxes of unknown pods that began before this pod existed: it would remove the new
-    // sandbox.
+    // The agent periodically removes the sandboxes of pods that it does not know. Wait until a running removal has
+    // ended: if it began before this pod existed, it would remove the new sandbox.
     drop(state.pods.cleaning.read().await);
     let address = match state.sandbox.prepare().await {
         Ok(address) => address,
@@ -67,8 +68,8 @@ pub(super) async fn lost(state: &PodState) {
     let mut known = state.sandbox_state.subscribe();
     let _never_closed = known.wait_for(|known| *known != SandboxState::Unknown).await.is_ok();
 
-    // Prepare an adopted sandbox here. A restarted agent that has found the containers running starts no container, so
-    // nothing else would prepare it.
+    // If the sandbox is `Adopted`, prepare it here. A restarted agent that has found the containers running starts no
+    // container, so nothing else would prepare it.
     let mut retry = Retry::from(state.profile().retry);
     while *known.borrow() == SandboxState::Adopted && Box::pin(prepare(state)).await.is_err() {
         tokio::time::sleep(retry.next_delay()).await;

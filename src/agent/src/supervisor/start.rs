@@ -35,9 +35,9 @@ pub(super) enum Start {
 
 /// Why an attempt has started no container.
 enum StartFailure {
-    /// The pod stops or starts over, or the container has another image now.
+    /// The pod is stopping or restarting all its containers, or the container has another image now.
     Interrupted,
-    /// The control plane has not sent what the pod refers to.
+    /// The control plane has not sent the ConfigMaps, Secrets or tokens that the pod refers to.
     NoSources,
     Pull(StartError),
     Other(StartError),
@@ -142,7 +142,8 @@ impl ContainerSupervisor {
         }
     }
 
-    /// Completes when a start that hangs must not delay the end of the pod any longer.
+    /// Completes a limited time after a request to stop the pod, so that a start that hangs does not delay the stop for
+    /// ever.
     async fn give_up_start(&self) {
         let Some(limit) = self.state.profile().late_start else { return pending().await };
         stop::requested(&self.stop).await;
@@ -303,8 +304,8 @@ impl ContainerSupervisor {
     }
 }
 
-/// Whether a start would have the same inputs as before. The Pod's status is left out, because the report of an error
-/// changes it.
+/// Whether a start would have the same inputs as before. The Pod's status is left out, because reporting a failed start
+/// changes it, which would cause a retry at once.
 fn has_same_inputs(before: &Assignment, now: &Assignment) -> bool {
     (&before.pod.spec, &before.pod.metadata, &before.references, &before.tokens)
         == (&now.pod.spec, &now.pod.metadata, &now.references, &now.tokens)

@@ -98,7 +98,8 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
         (None, _) => None,
     };
     let message = failure.map_or_else(|| message(pod, seen), |(_, message)| message.to_owned());
-    // An empty message replaces an earlier one. An absent message would not.
+    // Set the message even if it is empty, because that clears an earlier message in the control plane. An absent
+    // message would not.
     status["message"] = json!(message);
     if let Some((reason, _)) = failure {
         status["reason"] = json!(reason);

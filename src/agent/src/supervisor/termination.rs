@@ -16,7 +16,7 @@ const POD_BYTES_MAX: usize = 12 * 1024;
 const LOG_BYTES_MAX: usize = 2048;
 const LOG_LINES_MAX: u64 = 80;
 
-/// Returns the termination message of a run that has ended with `exit`.
+/// Returns the termination message of a container that has ended with `exit`. `run` is its restart count.
 pub(super) async fn read_message(
     state: &PodState,
     mounter: &Mounter,

@@ -68,7 +68,7 @@ pub(super) fn parse_refusal(bytes: &[u8]) -> Option<ErrorBody> {
     (!body.error_code.is_empty() && !body.request_id.is_empty()).then_some(body)
 }
 
-/// The facts that the agent remembers in order to judge responses.
+/// What the agent remembers in order to decide whether a response comes from its own control plane.
 #[derive(Debug)]
 pub(super) struct Evidence {
     file: PathBuf,

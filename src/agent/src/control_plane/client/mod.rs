@@ -1,8 +1,8 @@
 //! [`ControlPlane`]: an HTTP client that fails over between replicas.
 //!
 //! If a replica is dead, silent or has no leader (connection error, timeout, 5xx or 429), the request is sent to the
-//! next replica. So every request must be idempotent. Reads, heartbeats and reports are, and a registration has an
-//! `Idempotency-Key`. The next request starts with the replica that responded last.
+//! next replica. So every request must be idempotent. Reads, heartbeats and status reports are idempotent, and the
+//! registration of a node has an `Idempotency-Key`. The next request starts with the replica that responded last.
 //!
 //! A response that does not come from the node's own control plane, such as the error page of a proxy, counts as no
 //! response. [`evidence`] decides that.
@@ -41,13 +41,13 @@ const UPLOAD_BYTES_PER_SEC: u64 = 8 << 10;
 /// to the same replica. Small responses, such as those to heartbeats, must not prolong a request that hangs.
 const SMALL_RESPONSE_BYTES: usize = 8 << 10;
 const CA_TIMEOUT: Duration = Duration::from_secs(3);
-/// The largest response. It is enough for the network of a large cluster, and limits the memory that a broken server
-/// can cost.
+/// The size limit for the body of a response. It is enough for the response that lists the nodes, Services and
+/// endpoints of a large cluster, and limits the memory that a broken server can make the agent allocate.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 const CA_BYTES_MAX: u64 = 1 << 20;
 
-/// The header with the SHA-256 of a CA file: in a heartbeat the agent's file, and in the response the control plane's
-/// current file.
+/// The header with the SHA-256 of a file of CA certificates. A heartbeat has the hash of the file that the agent
+/// trusts, and the response has the hash of the control plane's current file.
 pub(crate) const CA_HEADER: &str = "x-quilt-ca-sha256";
 
 /// A request that can be sent to any replica.
@@ -95,8 +95,8 @@ impl ApiRequest {
 
     /// Marks the request as one whose route older replicas lack. Their 404 then counts as no response.
     ///
-    /// Use it for routes that release 0.4.0 lacks. Also use it for routes that the unsupported release 0.3.0 lacks, if
-    /// the agent must wait for the upgrade of such a replica and not act on a refusal.
+    /// Use it for routes that `quiltd` 0.4.0 lacks. Also use it for routes that only the unsupported release 0.3.0
+    /// lacks, if the agent must wait until such a replica is upgraded instead of acting on its 404.
     pub(crate) fn on_new_route(self) -> Self {
         Self { is_new: true, ..self }
     }
@@ -196,7 +196,8 @@ impl ControlPlane {
         builder.tcp_user_timeout(None).build().map_err(|error| error.to_string())
     }
 
-    /// Counts how often a replica has not responded. Each time, the control plane may have been restored from a backup.
+    /// Counts how often a replica has not responded. Callers watch this count, because during any such interruption the
+    /// control plane may have been restored from a backup.
     pub(crate) fn interruptions(&self) -> u64 {
         self.interruptions.load(Ordering::Relaxed)
     }
@@ -311,9 +312,9 @@ impl ControlPlane {
             wait += Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_SEC);
         }
 
-        // Wait for `wait` once, and then for `PAUSE_MAX`, which starts anew whenever a download from this replica makes
-        // progress. If downloads renewed `wait` too, one download every few minutes would keep a lost long poll alive
-        // for ever.
+        // First wait for the duration `wait`, and then for `PAUSE_MAX`. Only `PAUSE_MAX` starts anew whenever a
+        // download from this replica makes progress. If downloads restarted `wait` too, one download every few minutes
+        // would keep a long poll whose response was lost from ever timing out.
         let mut sending = std::pin::pin!(builder.send());
         let early = tokio::time::timeout(wait, &mut sending).await;
         let sent = match early {
@@ -425,8 +426,8 @@ fn read_request_id(response: &Response) -> Option<&str> {
     response.headers().get("x-request-id")?.to_str().ok()
 }
 
-/// Logs an error response with the ID that the replica's log has for the request. The ID is kept out of errors, because
-/// they become Events and statuses, which would then change with each attempt.
+/// Logs an error response with the ID that the replica's log has for the request. The ID is kept out of error messages,
+/// because those end up in Kubernetes Events and statuses, which would then change with each attempt.
 pub(crate) fn log_if_failed(replica: &Replica, response: &Response) {
     let request_id = read_request_id(response);
     let path = response.url().path();

@@ -1,4 +1,5 @@
-//! [`Members`]: the addresses that a client has learned from the control plane, and the file that keeps them.
+//! [`Members`]: the addresses of the replicas (the Raft members) that a client has learned from the control plane, and
+//! the file that stores them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,8 +12,8 @@ use serde::{Deserialize, Serialize};
 /// The header that lists the replicas in responses to `/readyz`: `1=10.0.0.1:6443,2=,3=10.0.0.3:6443`. A member that is
 /// down has no address.
 pub(super) const HEADER: &str = "x-quilt-replicas";
-/// The most members that are read, far more than a control plane has. It limits what a broken server can make a client
-/// try.
+/// The most members that are read from the header, far more than a control plane has. It limits how many addresses a
+/// broken server can make a client try.
 const MEMBERS_MAX: usize = 32;
 
 /// The address of each replica, by its ID.

@@ -1,5 +1,5 @@
-//! [`Replicas`]: the replicas of a control plane as a client sees them. The agent, its gateway and the command line
-//! choose their replica here.
+//! [`Replicas`]: the replicas of a control plane as a client sees them. The agent, its TCP proxy for the API and the
+//! command line choose their replica here.
 //!
 //! A replica is *given* if the user has named its address, and *learned* if another replica has named it. A *probe* is
 //! `GET /readyz` without a credential. It shows whether a replica can serve, and its response names the other replicas.
@@ -30,7 +30,7 @@ pub use self::tls::{http_client, tls_config};
 
 /// How long a replica has to answer before the next one is tried as well.
 pub(crate) const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// The longest wait for a probe, unless the link is slow, or the user sets another for the addresses that were given.
+/// The default time limit for a probe. It grows on a slow link, and the user can set another for the given replicas.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between the probes of a replica that is in use.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -85,7 +85,7 @@ struct Inner {
 
 #[derive(Debug)]
 struct State {
-    /// Replaced when the control plane has other CAs.
+    /// Replaced when the CAs of the control plane change.
     http: Client,
     members: Members,
     /// The given replicas, followed by the learned ones.
@@ -122,8 +122,8 @@ impl Replicas {
         }
     }
 
-    /// Lets time limits grow with the round trip to each replica. The agent uses this, while a command keeps the limit
-    /// that its user has set.
+    /// Lets time limits grow with the round trip to each replica. The agent uses this, while the command line keeps the
+    /// limit that its user has set.
     pub(crate) fn with_measured_timeouts(self) -> Self {
         Self { measures_round_trips: true, ..self }
     }

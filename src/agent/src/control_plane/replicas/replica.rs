@@ -41,7 +41,7 @@ pub struct Replica {
     pub(crate) downloads: LastProgress,
     /// The last measured round trip, or zero.
     round_trip: Mutex<Duration>,
-    /// Held by the one connection that probes the replica on behalf of all connections.
+    /// Many client connections may use the replica. The one that holds this lock probes its health for all of them.
     pub(super) prober: tokio::sync::Mutex<()>,
     /// Notifies the other connections when the connection that probes has concluded that the replica has failed.
     pub(super) lost: Notify,

@@ -1,6 +1,6 @@
 //! The TLS configuration with which clients verify replicas. A client may learn the IP address of a replica from
 //! another replica, but the replica's certificate may have only host names. For such a learned address, a client
-//! therefore also accepts the name that is in every replica's certificate, as clients in Pods do.
+//! therefore also accepts `kubernetes.default.svc`, which is in every replica's certificate, as clients in Pods do.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The requests of a [`Session`] for the backups of volumes.
+//! The requests that a node sends to the control plane for the backups of volumes. Backups are made with restic, and
+//! the replicas forward its requests to the object store that holds the restic repositories.
 
 use std::io;
 use std::sync::Arc;

@@ -82,7 +82,8 @@ impl Session {
         self.inner.is_copy.load(Ordering::Acquire)
     }
 
-    /// Counts how often a replica has not responded. Each time, the control plane may have been restored from a backup.
+    /// Counts how often a replica has not responded. Callers watch this count, because during any such interruption the
+    /// control plane may have been restored from a backup.
     pub(crate) fn interruptions(&self) -> u64 {
         self.inner.control.interruptions()
     }
@@ -106,8 +107,8 @@ impl Session {
         self.send(request).await
     }
 
-    /// Requests the revisions of this node's objects, or their changes since `etag`. With `waits`, the response arrives
-    /// once there are changes, or after some minutes.
+    /// Requests the revisions of the objects that this node needs, such as its Pods and their Secrets, or the changes
+    /// since `etag`. With `waits`, the response arrives once there are changes, or after some minutes.
     pub(crate) async fn revisions(
         &self,
         etag: Option<&str>,
@@ -127,14 +128,15 @@ impl Session {
         Ok(self.send(ApiRequest::get(path).on_new_route()).await?.body)
     }
 
-    /// Long-polls the network of the cluster. The response may be a delta against `etag`.
+    /// Long-polls the data from which the node sets up its networking, such as the cluster's nodes, Services and
+    /// endpoints. The response may contain only the changes since `etag`.
     pub(crate) async fn network(&self, etag: Option<&str>) -> Result<ApiResponse<ClusterNetwork>, SessionError> {
         self.send(self.long_poll("network", etag, true)).await
     }
 
     fn long_poll(&self, route: &str, etag: Option<&str>, waits: bool) -> ApiRequest {
-        // A replica of 0.3.0 ignores `timeout_secs`. Without `wait_secs` it would respond at once, and the agent would
-        // poll it in a busy loop.
+        // Send `wait_secs` too, because a replica of release 0.3.0 ignores `timeout_secs`. Without `wait_secs` it would
+        // respond at once, and the agent would poll it in a busy loop.
         let (wait_secs, timeout_secs) = if waits { (WAIT_SECS_MAX, POLL_TIMEOUT_SECS) } else { (0, 0) };
         let request =
             ApiRequest::get(self.path(&format!("/{route}?wait_secs={wait_secs}&timeout_secs={timeout_secs}")));
@@ -155,7 +157,7 @@ impl Session {
         Ok(self.send(request.on_new_route()).await?.body)
     }
 
-    /// Succeeds if the data of the volume is to be deleted now.
+    /// Asks the control plane whether the node may delete the data of a volume now. Success means that it may.
     pub(crate) async fn delete_volume(&self, volume: &str) -> Result<VolumeDirectory, SessionError> {
         let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/deletion")), &());
         Ok(self.send(request).await?.body)

@@ -1,5 +1,5 @@
-//! Classifies the clients of the node's endpoint: recognizes the node's own control plane, and limits the connections
-//! of all other, anonymous clients.
+//! Classifies the clients of the node's HTTPS server: recognizes the node's own control plane, and limits the
+//! connections of all other, anonymous clients.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

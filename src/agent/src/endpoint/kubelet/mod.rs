@@ -2,8 +2,8 @@
 //! [metrics](crate::endpoint::metrics), and [connections to containers](crate::endpoint::streaming).
 //!
 //! Logs and connections are only for the control plane, which proves itself with a client certificate. Every other
-//! client is *anonymous*. The control plane in turn pins the certificate of this endpoint, which it got at
-//! registration.
+//! client is *anonymous*. The control plane in turn pins the certificate of this endpoint, whose hash it got when the
+//! node registered.
 
 mod clients;
 
@@ -68,7 +68,8 @@ pub(crate) struct KubeletServer {
     streaming: Streaming,
     metrics: Arc<NodeMetrics>,
     pods: Arc<Pods>,
-    /// The cluster's ID. The control plane's certificate names it, or else one of the `replicas`.
+    /// The cluster's ID. A client certificate of the control plane names either this ID or the host of one of the
+    /// `replicas`.
     cluster: Arc<str>,
     replicas: Replicas,
 }

@@ -1,5 +1,5 @@
-//! Serves the metrics of the node to scrapers such as Prometheus, under the paths and names of a kubelet. Replicas use
-//! [`register_process`] and [`serve_plain`] too.
+//! Serves the metrics of the node to scrapers such as Prometheus, under the paths and names of a kubelet. The replicas
+//! of the control plane use [`register_process`] and [`serve_plain`] for their own metrics.
 //!
 //! | module | job |
 //! | --- | --- |
@@ -50,7 +50,8 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 pub(crate) struct NodeMetrics {
     pub(crate) access: Access,
-    /// The prefix that the control plane puts before a path once it has authorized a client of this node's cluster.
+    /// The prefix that the control plane puts before the path when it proxies a request of an authorized client of this
+    /// node's cluster.
     pub(crate) proxy_prefix: String,
     session: Session,
     pods: Arc<Pods>,

@@ -11,7 +11,8 @@ use crate::runtime::volumes::{self, source};
 use crate::supervisor::PodState;
 use crate::supervisor::volumes::usage::{Figures, measure_disk};
 
-/// The names of a volume's figures: in `/stats/summary`, and as the end of a metric's name.
+/// The two names of each value that is measured for a volume: its field in `/stats/summary`, and the end of its
+/// Prometheus metric's name.
 pub(super) const FIGURES: [(&str, &str); 6] = [
     ("capacityBytes", "capacity_bytes"),
     ("availableBytes", "available_bytes"),

@@ -102,7 +102,8 @@ impl Purpose {
             _ => return None,
         };
 
-        // Old clients send no ID for the pair. They open the error stream just before the data stream.
+        // Old clients send no ID for the pair. They open the error stream just before the data stream, so the error
+        // stream's ID can identify the pair.
         let id = stream.writer.id();
         let first = if is_data { id.saturating_sub(2) } else { id };
         let pair = stream.headers.get("requestid").map_or_else(|| first.to_string(), str::to_owned);

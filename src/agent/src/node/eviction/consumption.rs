@@ -15,8 +15,8 @@ use crate::runtime::RunId;
 use crate::runtime::volumes::{self, DiskUsage};
 use crate::supervisor::{PodState, Pods};
 
-/// The time limit for the runtime's figures. It is long, because the runtime is slowest when the node is under
-/// pressure.
+/// How long the container runtime may take to report what containers use. The limit is long, because the runtime is
+/// slowest when the node is under pressure.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Measurement {

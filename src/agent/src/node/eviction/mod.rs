@@ -1,5 +1,6 @@
-//! [`Monitor`]: watches a node with real containers. It evicts pods before the node runs out of memory, disk or process
-//! IDs, and pods that exceed their own limits on disk use. It works without the control plane.
+//! [`Monitor`]: watches the resources of a node that runs containers from images. It evicts pods before the node runs
+//! out of memory, disk or process IDs, and pods that exceed their own limits on disk use. It works without the control
+//! plane.
 //!
 //! ```text
 //! thresholds ──► shortage ──► consumption of each pod ──► victims ──► PodState::evict
@@ -127,7 +128,8 @@ impl Monitor {
                 has_changed
             });
 
-            // During this pause the node gets its taint, so that the replacement of an evicted pod goes elsewhere.
+            // During this pause the control plane taints the node for its pressure, so that the replacement of an
+            // evicted pod is scheduled elsewhere.
             sleep(POLL_INTERVAL).await;
             if shortages.is_empty() {
                 incomplete = 0;
@@ -137,8 +139,9 @@ impl Monitor {
         }
     }
 
-    /// Removes images and the data of deleted PersistentVolumeClaims, or evicts one pod, if the node is still short of
-    /// a resource. `incomplete` counts the measurements in a row that have lacked the runtime's usage figures.
+    /// If the node is still short of a resource, frees some: removes images and the data of deleted
+    /// PersistentVolumeClaims, or evicts one pod. `incomplete` counts the measurements in a row that have lacked the
+    /// runtime's usage figures.
     async fn relieve(&self, pods: &Pods, incomplete: &mut u32) {
         // Evict nothing while the runtime is down. Its usage figures are missing then and it stops no container, so the
         // wrong pods would be evicted, one after the other, and none of them would end.

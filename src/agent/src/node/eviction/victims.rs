@@ -29,8 +29,8 @@ impl Consumption {
     }
 }
 
-/// Whether a Pod may be evicted. The Pod that deletes the data of a PersistentVolumeClaim may not: it frees the disk,
-/// and no controller would create it again.
+/// Whether a Pod may be evicted. Critical Pods may not. Nor may a Pod whose job is to delete the data of a
+/// PersistentVolumeClaim: it frees disk space, and no controller would create it again.
 pub(super) fn is_evictable(pod: &Pod) -> bool {
     !pod.is_critical() && cleaned_volume(pod).is_none()
 }

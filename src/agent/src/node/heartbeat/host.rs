@@ -22,13 +22,13 @@ use crate::host::facts::read_text;
 use crate::host::identity::{DataDirectory, new_key};
 
 const FILE: &str = "host.json";
-/// A marker that exists once the host was refused. Without it, the copy would take over the node whenever the original
-/// is down for a moment.
+/// A marker file that exists once the control plane has refused this host as a copy. Without it, the copy would take
+/// over the node whenever the original is down for a moment.
 const REFUSED_FILE: &str = "refused";
 const ID_DIGITS: usize = 12;
 
-/// The identity of this host. A new ID is chosen whenever the boot, the inode or the address changes, so two hosts
-/// never share one.
+/// The identity of this host. A new ID is chosen whenever `boot`, `inode` or `address` changes, so two hosts never
+/// share an ID.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Host {
     id: String,
@@ -45,7 +45,7 @@ impl Host {
     /// Returns the stored identity if the host is unchanged. Otherwise creates and stores a new one.
     ///
     /// # Errors
-    /// The control plane has refused this host earlier, as a copy of `node`.
+    /// The control plane has refused this host earlier, as a copy of the host that runs `node`.
     pub(crate) fn identify(data: &DataDirectory, node: &Session, address: IpAddr) -> Result<Self, AgentError> {
         let marker = data.join(REFUSED_FILE);
         if read_text(&marker).as_deref() == Some(node.node_id()) {
@@ -120,8 +120,8 @@ impl Host {
 /// Records that this host was refused as a copy, which keeps the agent from starting as this node again. Returns the
 /// error for the operator.
 pub(crate) fn record_refusal(data: &DataDirectory, session: &Session) -> AgentError {
-    // If the marker cannot be written, the file with the refused ID has to stay, so that the control plane refuses this
-    // host again.
+    // Delete the file with the host's ID only if the marker was written. Otherwise the ID has to stay, so that the
+    // control plane refuses this host again.
     if durable::replace(&data.join(REFUSED_FILE), session.node_id().as_bytes()).is_ok() {
         let _is_refused_again = durable::remove_optional(&data.join(FILE));
     }

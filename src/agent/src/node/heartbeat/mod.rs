@@ -29,7 +29,7 @@ use crate::node::trust::Trust;
 use crate::options::AgentOptions;
 use crate::supervisor::{Pods, changed};
 
-/// Limits how much the last heartbeat delays the shutdown.
+/// Limits how much the final heartbeat, which reports the node as not ready, delays the agent's shutdown.
 const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limits how much a runtime that hangs delays a heartbeat.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -163,7 +163,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Describes the problem and its cure if the host no longer has the node's address.
+/// Describes the problem and how to fix it if the host no longer has the node's address.
 fn describe_lost_address(node: &NodeInfo, options: &AgentOptions) -> Option<String> {
     if facts::has_address(node.address) {
         return None;

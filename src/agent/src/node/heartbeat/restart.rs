@@ -11,7 +11,7 @@ use crate::options::{AgentOptions, PrepareRestart};
 
 pub(super) struct Restart {
     prepare: PrepareRestart,
-    /// The file that passes the ID of the request on to the next process.
+    /// The file that passes the ID of the last restart request on to the restarted agent.
     file: PathBuf,
     /// The header for heartbeats: the ID of the last request, followed by the reason if it has failed.
     pub(super) header: String,

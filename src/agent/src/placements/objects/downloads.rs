@@ -1,5 +1,6 @@
-//! [`Downloads`]: the running downloads of ConfigMaps and Secrets. Small objects share a request, which saves round
-//! trips. After a large object the next is requested alone, so that a failure loses little.
+//! [`Downloads`]: the running downloads of ConfigMaps and Secrets from the control plane. Small objects share a
+//! request, which saves round trips. After a large object the next is requested alone, so that little has to be
+//! downloaded again if a request fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
@@ -11,8 +12,8 @@ use tracing::{Instrument, Span, debug, warn};
 use crate::control_plane::client::RetryBackoff;
 use crate::control_plane::session::{Session, SessionError};
 
-/// The limit of parallel downloads. Heartbeats and reports share the connection, and wait behind a part of each
-/// download.
+/// The limit of parallel downloads. Heartbeats and status reports use the same connection, so each running download
+/// delays them by the data that it has in flight.
 const PARALLEL_MAX: usize = 4;
 /// The size of a response that a batch aims at. It takes a second at 2 Mbit/s.
 const BATCH_BYTES: usize = 256 << 10;
@@ -64,8 +65,8 @@ impl Downloads {
         self.by_pod.len() < PARALLEL_MAX && !self.by_pod.contains_key(pod_id)
     }
 
-    /// Whether an object is on its way in a batch that holds only objects among `references`. A Pod does not wait for
-    /// other batches, because their other objects might be large.
+    /// Whether the object `id` is being downloaded in a batch that a Pod can wait for. `references` are the IDs of the
+    /// objects that the Pod needs. A batch that also has other objects does not count, because those might be large.
     pub(super) fn is_coming(&self, id: &str, references: &BTreeSet<String>) -> bool {
         self.by_pod.values().any(|Download { batch, .. }| batch.ids.contains(id) && batch.ids.is_subset(references))
     }

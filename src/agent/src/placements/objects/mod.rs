@@ -25,8 +25,8 @@ use crate::pod::assignment::Assignment;
 
 /// The limit for the total length of the IDs in the URL of one request.
 const QUERY_BYTES: usize = 4 << 10;
-/// The bytes that are added to the size of each download. The Pods that have downloaded the fewest bytes go first, so
-/// this makes a Pod lose priority even when its download fails or brings empty objects.
+/// The bytes that each download counts for in addition to its size. The Pods that have downloaded the fewest bytes go
+/// first, so this makes a Pod lose priority even when its download fails or brings empty objects.
 const REQUEST_BYTES: usize = 16 << 10;
 
 /// A placement whose Pod cannot be read.
@@ -92,12 +92,12 @@ pub(crate) struct Objects {
     listing: JoinSet<Result<ApiResponse<ObjectRevisions>, SessionError>>,
     held: BTreeMap<String, CachedObject>,
     downloads: Downloads,
-    /// The ids whose objects have changed since `pods` were resolved.
+    /// The IDs of the objects that have changed since `pods` were resolved.
     changed: BTreeSet<String>,
     pods: BTreeMap<String, ResolvedPod>,
     /// Whether a list has arrived whose placements were not returned yet. Some of its objects may be missing.
     is_pending: bool,
-    /// Whether the Node is read for the admission of Pods.
+    /// Whether the Node object is downloaded too, in order to check that new Pods fit on the node.
     reads_node: bool,
     /// The Node object, as it was after the last new Pod had arrived.
     pub(crate) node: Option<Arc<Value>>,
@@ -235,7 +235,8 @@ impl Objects {
                 continue;
             }
 
-            // The most outdated object goes first, so that an object which changes all the time keeps no other waiting.
+            // The most outdated object goes first, so that an object which changes all the time cannot starve the
+            // others.
             lacking.sort_by_cached_key(|id| self.held.get(*id).map(|held| held.list));
             // Pods that wait for the same objects share one download.
             let unasked = lacking.into_iter().take_while(|id| !self.downloads.is_coming(id, &pod.references));

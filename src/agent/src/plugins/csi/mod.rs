@@ -49,7 +49,7 @@ pub(crate) struct Csi {
     records: Records,
     /// A lock for each volume, which allows one operation at a time.
     volume_locks: Mutex<BTreeMap<VolumeId, Weak<tokio::sync::Mutex<()>>>>,
-    /// Held while a report is built and sent, so that an old report never overtakes a newer one.
+    /// Held during `report`, so that an old report of the drivers and volumes never overtakes a newer one.
     reporting: tokio::sync::Mutex<()>,
     needs_report: Notify,
 }

@@ -147,8 +147,8 @@ impl Csi {
         }
         self.records.store(&record)?;
 
-        // The work runs in its own task, and keeps the lock even if the Pod stops meanwhile. So nothing is mounted
-        // after the volume was unmounted.
+        // The work runs in its own task, and keeps the volume's lock even if the Pod stops meanwhile. An unmount
+        // therefore waits for the work, and cannot be followed by a late mount.
         let csi = Arc::clone(self);
         let work = async move {
             let _guard = guard;
@@ -164,8 +164,8 @@ impl Csi {
     /// description.
     async fn await_attachment(&self, wanted: &Wanted, mut volume: CsiVolume) -> Result<CsiVolume, Failure> {
         if volume.attachment.is_some() {
-            // The Node may still list the volume as in use because of a Pod that has ended, while a report that removes
-            // the volume is on its way. So a new report is always sent.
+            // Always report the volumes in use again, even if the Node already lists this volume. That entry may stem
+            // from a Pod that has ended, and a report that removes it may be on its way.
             self.report().await?;
             volume = self.session.describe_volume(&wanted.placement, &wanted.volume).await?;
         }
@@ -282,7 +282,7 @@ impl Csi {
         Ok(target)
     }
 
-    /// Expands a volume that is published, and gives its claim the new size.
+    /// Expands a volume that is published, and reports the new size for its PersistentVolumeClaim.
     pub(crate) async fn expand(&self, wanted: &Wanted, bytes: i64) -> Result<Expansion, Failure> {
         let volume = self.session.describe_volume(&wanted.placement, &wanted.volume).await?;
         let _guard = self.lock_volume((volume.driver.clone(), volume.handle.clone())).await;
@@ -349,8 +349,8 @@ impl Csi {
     }
 
     async fn unmount(&self, mut record: Record) -> Result<(), Failure> {
-        // Treat the driver's `NotFound` as a successful unmount. That is safe: if the volume is still mounted, removing
-        // its directory below fails.
+        // Treat the driver's `NotFound` as a successful unmount. That is safe: if the volume is still mounted, the
+        // removal of its directory later in this function fails.
         let allow_gone = |status: Status| if status.code() == Code::NotFound { Ok(api::Empty {}) } else { Err(status) };
         let at = |record: &Record, path| with_deadline(api::VolumePath { volume_id: record.handle.clone(), path });
         let remove = async |record: &Record, remove: fn(&Record) -> io::Result<()>| {

@@ -19,7 +19,7 @@ use super::{ROOT, VolumeId, lock};
 use crate::host::mounts;
 
 const PLUGIN: &str = "plugins/kubernetes.io/csi";
-/// Beside a mount point, a kubelet describes the volume in this file. Some drivers read it.
+/// A kubelet describes a volume in a file of this name beside the volume's mount point. Some drivers read it.
 const DESCRIPTION: &str = "vol_data.json";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -27,8 +27,8 @@ const REGISTRY: &str = "plugins_registry";
 /// The interval at which the drivers are reported again, since the control plane may have been restored, or a user may
 /// have deleted the CSINode.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// The time for drivers that ran before this agent to register again. A report without them would take them out of the
-/// CSINode.
+/// The delay of the first report, so that drivers which already ran when the agent started can register again. A report
+/// without them would take them out of the CSINode.
 const FIRST_REPORT_DELAY: Duration = Duration::from_secs(5);
 /// The delay before a plugin that was refused is asked again.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(30);

@@ -65,8 +65,8 @@ struct Plugin {
 
 #[derive(Debug)]
 pub(crate) struct DevicePlugins {
-    /// The file that lists the resources which have ever had a plugin. After a restart of the agent, a Pod that
-    /// requests one must wait for its plugin.
+    /// The file that lists the resources which have ever had a plugin. It lets a restarted agent know that a Pod
+    /// requesting such a resource must wait until the plugin registers again.
     file: PathBuf,
     /// The plugins, by resource.
     plugins: Mutex<BTreeMap<String, Plugin>>,

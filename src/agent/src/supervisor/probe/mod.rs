@@ -21,8 +21,8 @@ use crate::runtime::rules::ActionFailure;
 use crate::supervisor::probe::action::Purpose;
 use crate::supervisor::{RunningContainer, changed};
 
-/// The shortest delay before a probe is repeated that has failed during the runtime's warm-up time. The delay grows
-/// with the age of the container.
+/// The shortest delay before a probe is repeated after a failure during the warm-up. The delay grows with the age of
+/// the container.
 const WARM_UP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why a container must be stopped.

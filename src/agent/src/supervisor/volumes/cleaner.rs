@@ -32,7 +32,7 @@ pub(crate) fn cleaned_volume(pod: &Pod) -> Option<&str> {
 
 /// Returns the sandbox for a cleaner Pod. Returns `None` for every other Pod.
 pub(in crate::supervisor) fn create_cleaner(pod: &Pod, pods: &Arc<Pods>) -> Option<Box<dyn Sandbox>> {
-    // Where pods have no files, a cleaner Pod is simulated like any other.
+    // A runtime without a `pod_host` only simulates pods, and does the same with a cleaner Pod.
     pods.runtime.pod_host()?;
 
     let volume = cleaned_volume(pod)?.to_owned();
@@ -52,8 +52,8 @@ impl std::fmt::Debug for Cleaner {
     }
 }
 
-/// Returns the name of an active Pod that uses the directory `handle`. Such a Pod may still run although its claim is
-/// gone, if it was deleted by force.
+/// Returns the name of an active Pod that uses the volume directory named `handle`. Such a Pod may still run although
+/// its claim is gone, if the Pod was deleted by force.
 pub(super) fn find_user(pods: &Pods, handle: &str) -> Option<String> {
     let uses = |state: &Arc<PodState>| {
         let references = state.references().unwrap_or_default();
@@ -92,7 +92,7 @@ impl Sandbox for Cleaner {
     }
 }
 
-/// The run ends at once, because the start has deleted the directory.
+/// The container exits at once, because `start` has already deleted the directory.
 impl ContainerRun for Cleaner {
     fn id(&self) -> RunId {
         RunId { container_id: format!("agent://{}", self.uid), process: None }

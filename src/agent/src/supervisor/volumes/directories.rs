@@ -1,4 +1,5 @@
-//! [`Directories`]: the directories that hold the data of claims of the storage class `local-path`, and outlive Pods.
+//! [`Directories`]: the directories that hold the data of PersistentVolumeClaims (*claims*) of the storage class
+//! `local-path`. They outlive Pods.
 //!
 //! A directory is created once and deleted once. Each step happens only after the control plane has stored a *record*
 //! of it, so neither step depends on what this disk remembers. The *handle* of a volume is the name of its directory. A
@@ -43,7 +44,7 @@ const DELETED: &str = ".deleted";
 /// The delay before the agent tries again to have an existing directory recorded.
 const RECORD_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Why a directory could not be created, adopted or deleted.
+/// Why a directory could not be created, filled or deleted.
 #[derive(Debug, Error)]
 pub(in crate::supervisor) enum DirectoryError {
     #[error(transparent)]
@@ -186,7 +187,7 @@ impl Directories {
         Ok(recorded.source)
     }
 
-    /// Notes which claims the directories of a Pod belong to.
+    /// Writes the claim of each directory of a Pod into `.claims`.
     pub(in crate::supervisor) fn label(&self, assignment: &Assignment) {
         orphans::label_directories(&self.root, assignment);
     }
@@ -256,8 +257,9 @@ impl Directories {
         drop(self.deleting.lock().await);
     }
 
-    /// Completes the deletions that the last run of the agent has begun. Then has all directories recorded: a directory
-    /// from release 0.3.0 could otherwise be lost before any Pod uses it, and be replaced by an empty one.
+    /// Completes the deletions that the last run of the agent has begun. Then asks the control plane to record every
+    /// existing directory. A directory from release 0.3.0 has no record, so if it were lost before any Pod uses it, an
+    /// empty one would replace it.
     pub(crate) async fn catch_up_directories(self) {
         let deleting = self.deleting.lock().await;
         if let Err(error) = delete_tree(self.root.join(DELETED)).await {

@@ -20,10 +20,11 @@ use crate::pod::assignment::Assignment;
 use crate::pod::references::Claimed;
 use crate::runtime::volumes::locate_persistent;
 
-/// The directory, below the directory of all volumes, with a file for each handle that names its claim.
+/// The subdirectory of the directory of all volumes that has a file for each handle. The file names the volume's
+/// PersistentVolumeClaim.
 const LABELS: &str = ".claims";
 
-/// The delay after a failed report. Backups go on meanwhile.
+/// The delay after a failed report. The caller, which also runs the backups of volumes, is not blocked meanwhile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -35,8 +36,9 @@ pub(super) struct Inventory {
 /// The state that was last reported to the control plane.
 #[derive(Debug)]
 struct Reported {
-    /// The *epoch* of the control plane: a number that changes when it is restored from a backup. It is unknown while
-    /// the node has no directory, because the node then sends no request.
+    /// The *epoch* of the control plane: a number that changes when it is restored from a backup. The node learns it
+    /// when it polls for the backups that are due. It is unknown while the node has no volume, because the node then
+    /// does not poll.
     epoch: Option<u64>,
     handles: BTreeSet<String>,
     unknown: BTreeSet<String>,
@@ -60,8 +62,8 @@ impl Inventory {
 
         let handles = match list_directories(root) {
             Ok(handles) => handles,
-            // The directory of all volumes is missing. But the epoch is known, so a Pod uses a volume of this node: the
-            // node has lost its disk. Report that it has no directories.
+            // The directory of all volumes is missing. But the epoch is known only if the node has a volume, so a Pod
+            // must be using one: the node has lost its disk. Report that it has no directories.
             Err(error) if error.kind() == io::ErrorKind::NotFound && epoch.is_some() => BTreeSet::new(),
             Err(_) => return,
         };

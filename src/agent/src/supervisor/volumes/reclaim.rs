@@ -1,5 +1,6 @@
-//! Deletes the retained data of deleted PersistentVolumeClaims early when their disk is short of space. Otherwise Pods
-//! would be evicted because of that data, and a control plane replica on the same disk would refuse writes.
+//! Frees disk space by deleting the data of deleted PersistentVolumeClaims early. That data is normally kept for a
+//! while. On a disk that is short of space it would cause the eviction of Pods, and a control plane replica on the same
+//! disk would refuse writes.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;

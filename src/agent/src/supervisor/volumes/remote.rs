@@ -265,7 +265,8 @@ pub(crate) async fn unmount_orphans(pods: Arc<Pods>) {
     let mut retry = Retry::from(INTERVAL_MIN);
     loop {
         sleep(retry.next_delay()).await;
-        // Wait until a running clean-up of the container runtime has removed the containers of those pods.
+        // The agent periodically removes the containers of pods that are gone. If such a removal is running, wait for
+        // its end before unmounting their volumes.
         drop(pods.cleaning.read().await);
         for uid in pods.csi.list_pods() {
             let is_needed = || pods.all().iter().any(|state| state.pod().uid == uid);

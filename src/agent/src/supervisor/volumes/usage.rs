@@ -19,7 +19,8 @@ use crate::supervisor::observation::Progress;
 use crate::supervisor::{PodState, Pods};
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// A directory with many files is measured less often: its pause is this many times as long as its measurement.
+/// The pause between two measurements of a directory is this many times as long as the measurement took. So a directory
+/// with many files is measured less often.
 const PAUSE_FACTOR: u32 = 100;
 /// The interval at which a report is repeated although nothing has changed. This also repeats the warnings that still
 /// hold.
@@ -27,7 +28,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 /// The free share of the disk below which claims get a warning. It is above the 5 % at which Pods are evicted by
 /// default.
 const FREE_PERCENT_MIN: u64 = 15;
-/// The size of a smaller claim is not reported: such a claim does not fill a disk.
+/// The size of a claim that uses less than this is not reported, because such a claim does not fill a disk.
 const SHOWN_BYTES_MIN: u64 = 1 << 20;
 
 /// The total, available and used bytes of a volume, and then its total, free and used inodes.

@@ -1,4 +1,4 @@
-//! [`Complaints`]: the lines of restic's output that say why it has failed.
+//! [`Complaints`]: the lines of output that say why the backup program restic has failed.
 
 /// How many lines are kept from the beginning, where the cause usually is. Of the later lines only the last is kept,
 /// which is a summary.

@@ -121,7 +121,7 @@ pub(in crate::supervisor) enum RelayError {
     Refused { status: StatusCode, message: String },
     #[error("the list of {kind} is invalid: {reason}")]
     InvalidList { kind: String, reason: String },
-    /// The agent could not list the snapshots for restic, even with retries.
+    /// restic has asked for the list of snapshots, and the agent could not get it from a replica, even with retries.
     #[error("{0}")]
     SnapshotsNotListed(Box<RelayError>),
 }

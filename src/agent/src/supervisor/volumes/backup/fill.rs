@@ -38,7 +38,7 @@ const SCRATCH: &str = ".fill";
 /// How long the start of a container waits for a fill. Its Pod cannot stop during that time. If the fill takes longer,
 /// the start is tried again once the control plane has recorded that the directory exists.
 const WAIT: Duration = Duration::from_secs(5);
-/// How long after a failed fill Pods get that fill's error, without causing another download.
+/// For this time after a fill has failed, Pods get its error and no new fill of the directory begins.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// How many directories are filled at the same time.
 const AT_ONCE: usize = 2;
@@ -72,8 +72,8 @@ impl Fills {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins to fill a directory unless that is under way, and waits briefly for the result. Fails until the directory
-    /// exists.
+    /// Begins to fill a directory unless that is under way, and waits briefly for the result. Fails with `StillFilling`
+    /// if the fill has not ended by then.
     pub(in crate::supervisor::volumes) async fn advance(
         self: &Arc<Self>,
         directories: &Directories,

@@ -28,10 +28,11 @@ const CONTAINER: &str = "volumes.quilt.sh/backup-container";
 const TIMEOUT: &str = "volumes.quilt.sh/backup-command-timeout";
 const PAUSE_LIMIT: &str = "volumes.quilt.sh/backup-pause-limit";
 const DEFAULT_PAUSE_LIMIT: Duration = Duration::from_secs(900);
-/// How long a paused application waits for the backup's object storage bucket while that fails or hangs.
+/// How long an application stays paused while the object storage bucket that receives the backup fails or hangs.
 const STALL_LIMIT: Duration = Duration::from_secs(30);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The file, below the directory of all volumes, with the uids of the Pods whose command after a backup has yet to run.
+/// The file that lists the uids of the Pods whose after-backup command has yet to run. It is in the directory that
+/// holds all volumes.
 const OWED: &str = ".after-backup";
 /// How long a restarted agent may need to find the running containers of its Pods again, and to download the objects
 /// that the Pods refer to.
@@ -73,8 +74,8 @@ pub(super) enum Commands {
     Skipped,
 }
 
-/// Runs `work` between the commands of the Pods that use the directory `handle`. The commands after the backup run even
-/// if anything has failed, and even after a restart of the agent.
+/// Runs `work` between the commands of the Pods that use the volume whose directory is named `handle`. The commands
+/// after the backup run even if anything has failed, and even after a restart of the agent.
 pub(super) async fn surround<T>(
     pods: &Pods,
     handle: &str,

@@ -71,7 +71,7 @@ struct Summary {
     consistency: Option<Consistency>,
 }
 
-/// Polls for the tasks of all directories and runs them. Sends no request while the node has no directory.
+/// Polls for the tasks of all volume directories and runs them. Sends no request while the node has no such directory.
 pub(crate) async fn serve_backups(pods: Arc<Pods>, session: Session) {
     let Some(host) = pods.runtime.pod_host() else { return };
     let layout = host.layout;
@@ -135,7 +135,7 @@ async fn serve_volumes(
     result
 }
 
-/// Cleans up after a task that the end of the previous run of the agent has interrupted.
+/// Cleans up after a task that was interrupted when the agent last ended.
 async fn clean_up(pods: &Pods) {
     hooks::resume(pods).await;
     let root = pods.volumes.root();
@@ -145,8 +145,8 @@ async fn clean_up(pods: &Pods) {
     }
 }
 
-/// Lists the names of the node's PersistentVolumes. A provisioned volume has the name of its directory. The name of any
-/// other volume is known only while a Pod uses it.
+/// Lists the names of the node's PersistentVolumes. A dynamically provisioned volume has the name of its directory. The
+/// name of any other volume is known only while a Pod uses it.
 fn list_volumes(pods: &Pods) -> Vec<String> {
     let entries = std::fs::read_dir(pods.volumes.root()).into_iter().flatten().flatten();
     let mut names: BTreeSet<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();

@@ -1,7 +1,7 @@
-//! [`Relay`]: the HTTP server on loopback that restic uses as its REST repository.
+//! [`Relay`]: the HTTP server on loopback that the backup program restic uses as its REST repository.
 //!
-//! It adds the node's token to each request, and forwards the request to a replica. It ends with the agent, so a restic
-//! that outlives the agent cannot change the repository.
+//! It adds the node's token to each request, and forwards the request to a replica, which accesses the repository in an
+//! object store. The relay ends with the agent, so a restic that outlives the agent cannot change the repository.
 
 use std::convert::Infallible;
 use std::io;
@@ -38,7 +38,7 @@ const CONNECTIONS_MAX: usize = 64;
 const ATTEMPTS: usize = 6;
 const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
 
-/// A file in a list of the repository.
+/// A file in a directory listing of the repository.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct ListedFile {
     pub(super) name: String,
@@ -228,7 +228,8 @@ impl Relay {
         Err(RelayError::Refused { status, message })
     }
 
-    /// Sends a request of the agent itself, and retries while that may help. Returns `None` if the file does not exist.
+    /// Sends a request that comes from the agent and not from restic, and retries while that may help. Returns `None`
+    /// if the file does not exist.
     pub(super) async fn request(&self, method: Method, file: &str, body: Bytes) -> Result<Option<Bytes>, RelayError> {
         let mut backoff = RetryBackoff::default();
         let mut attempt = 1;

@@ -51,8 +51,8 @@ impl<'a> Repository<'a> {
         Ok(Self { restic, task, progress, check, files: list_files(restic).await? })
     }
 
-    /// Whether the files that the last task has left are unchanged. `None` if that is not known, as after an
-    /// interrupted backup, whose index lists files that no digest covers.
+    /// Whether the files that the last task has left are unchanged, according to the digest in `check`. `None` if that
+    /// is not known. That happens after an interrupted backup, which has added files that the digest does not cover.
     fn are_files_untouched(&self) -> Option<bool> {
         let recorded = self.check.files.as_ref()?;
         let is_same = digest_files(&self.files, recorded.until)? == *recorded;
@@ -100,8 +100,8 @@ impl<'a> Repository<'a> {
         }
     }
 
-    /// Makes the index name only data that exists. Corrupt files are moved to the bucket's trash, from which an owner
-    /// of the backups can still fetch them.
+    /// Rebuilds restic's index, so that it names only data that exists. Corrupt files are deleted first. The replica
+    /// moves deleted files to a trash area of the bucket, from which an owner of the backups can still fetch them.
     pub(super) async fn repair_index(&mut self) -> Result<(), TaskError> {
         self.save().await?;
 

@@ -1,4 +1,6 @@
-//! [`Restic`]: runs the host's restic program on one repository. Releases from 0.14 on work.
+//! [`Restic`]: runs the host's backup program restic on one repository. Releases from 0.14 on work.
+//!
+//! restic reaches the repository through the *relay*: an HTTP server of the agent that forwards requests to a replica.
 
 use std::io;
 use std::path::{Path, PathBuf};

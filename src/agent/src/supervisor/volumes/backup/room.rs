@@ -1,5 +1,6 @@
-//! Checks that the disk has room for a restore or a clone. These must never make the disk short of space, because the
-//! agent would then delete the retained data of deleted claims, and evict Pods.
+//! Checks that the disk has room to restore a backup of a volume, or to clone a volume. Neither may make the disk short
+//! of space, because the agent would then evict Pods, and delete the data that it still keeps for deleted
+//! PersistentVolumeClaims.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,10 +10,11 @@ use crate::supervisor::volumes::reclaim::find_free_bytes_min;
 use crate::supervisor::volumes::usage::measure_disk;
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
-/// Pods are evicted by default when less than one part in this many is free.
+/// By default Pods are evicted when less than `1 / EVICTION_PARTS` of the disk is free.
 const EVICTION_PARTS: u64 = 20;
 
-/// Returns the bytes that have to stay free. They include a margin for what is written between two measurements.
+/// Returns the *reserve*: the bytes that have to stay free. It includes a margin for what is written between two
+/// measurements.
 fn find_reserve(total_bytes: u64) -> u64 {
     let short = find_free_bytes_min(total_bytes).max(total_bytes / EVICTION_PARTS);
     short + short / 8

@@ -1,4 +1,5 @@
-//! [`StallWatch`]: notices that restic waits for a bucket that fails or hangs. restic itself would try for many minutes.
+//! [`StallWatch`]: notices that the backup program restic waits for an object storage bucket that fails or hangs.
+//! restic itself would keep trying for many minutes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

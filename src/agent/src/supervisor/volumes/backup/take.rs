@@ -1,5 +1,5 @@
-//! Takes one backup of the directory of a PersistentVolumeClaim, between the commands that its Pods run before and
-//! after a backup.
+//! Takes one backup of the directory of a PersistentVolumeClaim with restic, which stores it as a snapshot in a
+//! repository. The Pods that use the claim may have commands that run before and after the backup.
 
 use std::io;
 use std::path::Path;
@@ -18,8 +18,8 @@ use crate::runtime::volumes::VolumeLayout;
 use crate::supervisor::Pods;
 use crate::supervisor::volumes::survey::Survey;
 
-/// The prefix of the snapshot's tag with the disk space that the files took. That is less than their size if they are
-/// sparse.
+/// The prefix of a tag on the snapshot. The tag records the disk space that the files took, which is less than their
+/// size if they are sparse.
 pub(super) const DISK_BYTES_TAG: &str = "disk-bytes=";
 /// The first release of restic that keeps link targets which are not UTF-8.
 const KEEPS_BINARY_LINKS: [u32; 3] = [0, 16, 1];
@@ -97,8 +97,8 @@ async fn copy_files(
     let (parent, name) = path.parent().zip(name).ok_or(TaskError::UnnamedDirectory)?;
     let before = Survey::take(path.to_owned()).await;
 
-    // The volume's name is stored as the snapshot's host. Pruning uses it to distinguish the volumes that a claim has
-    // had.
+    // The PersistentVolume's name is stored as the snapshot's host name. A claim that was created again has had several
+    // volumes, and the deletion of old backups uses this name to tell them apart.
     let tag = format!("{DISK_BYTES_TAG}{}", before.disk_bytes);
     let mut arguments = vec!["backup", "--json", "--host", &task.volume, "--tag", &tag];
     if repository.check.needs_repair {
@@ -140,13 +140,13 @@ impl BackupOutput {
                 progress.send_replace(format!("backing up: read {done} of {all}"));
             }
             Some("summary") => self.bytes = number("total_bytes_processed"),
-            // Errors of the scan do not matter: that first pass only counts the files.
+            // Ignore errors of restic's scan, a first pass that only counts the files.
             Some("error") if line["during"] != "scan" => {
                 let item = line["item"].as_str().unwrap_or_default();
                 let is_gone = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
 
-                // A name with the replacement character cannot be looked up, so it never counts as deleted: restic
-                // replaces the bytes of a name that are not UTF-8.
+                // restic replaces the bytes of a name that are not UTF-8 with U+FFFD. Such a name cannot be looked up,
+                // so its file never counts as deleted.
                 if !item.contains('\u{fffd}') && directory.join(item).symlink_metadata().is_err_and(is_gone) {
                     self.vanished += 1;
                 } else {

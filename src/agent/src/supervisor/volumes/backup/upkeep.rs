@@ -1,4 +1,6 @@
 //! Verifies the backups of a PersistentVolumeClaim, and prunes those that its retention policy no longer keeps.
+//!
+//! Each backup is a snapshot in a restic repository. A *task* is the control plane's order to verify, prune, or both.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -90,7 +92,8 @@ async fn prune(repository: &mut Repository<'_>, task: &BackupTask, progress: &Pr
 }
 
 /// Returns the IDs of the backups to delete, and how many intact backups stay. Damaged backups do not count towards the
-/// retention. Nor do backups that were taken by another control plane, which was restored as a copy of this one.
+/// numbers that the retention policy keeps. Nor do the backups in `of_copies`: they were taken by another control plane
+/// that was restored as a copy of this one.
 async fn select_expired(repository: &Repository<'_>, task: &BackupTask) -> Result<(Vec<String>, usize), TaskError> {
     let restic = repository.restic;
     let damaged = &repository.check.damaged;
