@@ -1,5 +1,5 @@
 //! The container runtimes. A runtime starts, finds and signals single containers, and connects clients to them. The
-//! [supervisor](crate::supervisor) decides when and why.
+//! [supervisor](crate::supervisor), the part of the agent that manages each pod, decides when and why.
 //!
 //! ```text
 //! Runtime ──► Sandbox, one for each pod ──► ContainerRun, one for each start of a container
@@ -76,7 +76,7 @@ pub(crate) trait Runtime: Debug + Send + Sync {
     /// Returns the place for the files and Events of pods. `None` if pods have no effect on the host.
     fn pod_host(&self) -> Option<&PodHost>;
 
-    /// Returns the runtime's own record of its sandboxes. `None` if only the agent's files record the containers.
+    /// Returns the capability to keep track of sandboxes. `None` if only the agent's files record the containers.
     fn sandbox_store(&self) -> Option<&dyn SandboxStore> {
         None
     }
@@ -173,7 +173,7 @@ pub(crate) trait SandboxStore: Send + Sync {
     /// Frees what a pod no longer needs after its containers have ended for good.
     fn release<'a>(&self, sandbox: &'a dyn Sandbox, end: PodEnd) -> BoxFuture<'a, ()>;
 
-    /// Removes the remains of all pods except those with `known_uids`. The caller prepares no sandbox meanwhile.
+    /// Removes what is left of all pods except those with `known_uids`. The caller prepares no sandbox meanwhile.
     fn remove_others(&self, known_uids: BTreeSet<String>) -> BoxFuture<'_, ()>;
 }
 
@@ -219,7 +219,7 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
         pending().boxed()
     }
 
-    /// Lists the files of the host that the containers have in `/etc`, and can write to.
+    /// Lists the files of the host that are mounted in the containers' `/etc`, and that the containers can write to.
     fn writable_files(&self) -> Vec<PathBuf> {
         Vec::new()
     }
@@ -264,8 +264,8 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
     /// Returns the variables that the runtime gives a container. The Pod's own variables may refer to them.
     fn environment(&self, container: &Container, volumes: &VolumePaths) -> Environment;
 
-    /// Renews the mounts of an adopted container, because the data directory may have moved since its start. Not called
-    /// if the runtime has a [`SandboxStore`].
+    /// Renews the mounts of an adopted container, because the agent's data directory may have moved since the container
+    /// started. Not called if the runtime has a [`SandboxStore`].
     fn mount(&self, _container: &Container, _config: &ContainerConfig) -> Result<(), StartError> {
         Ok(())
     }
@@ -300,8 +300,8 @@ pub(crate) trait ContainerRun: Send + Sync {
         ok(()).boxed()
     }
 
-    /// Returns the host's PID for the first process of a real container. Its network and mounts can be read from
-    /// `/proc` with it.
+    /// Returns the host's PID for the first process of a container from an image. With this PID, the container's
+    /// network and mounts can be read from `/proc`.
     fn pid(&self) -> Option<i32> {
         None
     }

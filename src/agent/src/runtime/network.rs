@@ -1,5 +1,8 @@
 //! [`Network`]: keeps the routes, Services, network policies and DNS of the node's pods as the control plane describes
 //! them. This module polls the control plane, and `quilt_network` applies the changes.
+//!
+//! The *cluster's network* is the control plane's description of the nodes, Services, network policies and DNS names of
+//! one cluster (`ClusterNetwork`). The agent stores it on disk. A *replica* is a server of the control plane.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -24,7 +27,8 @@ use crate::error::AgentError;
 use crate::host::identity::DataDirectory;
 use crate::options::AgentOptions;
 
-/// A refused request is likely to be refused again, so it is retried slowly.
+/// The delay before a poll is repeated that the control plane has refused. It is long, because the poll is likely to be
+/// refused again.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The network of the node. Its tasks end with the last clone, but links, routes and rules stay.
@@ -35,8 +39,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Sets up the network. Waits for the control plane only if no earlier run has stored the cluster's network.
-    /// `kubelet` is the address of the node's kubelet endpoint.
+    /// Sets up the network of the node. Waits for the control plane only if no earlier run of the agent has stored the
+    /// cluster's network. `kubelet` is the address of the node's kubelet endpoint.
     pub(crate) async fn open(
         options: &AgentOptions,
         data: &DataDirectory,
@@ -125,12 +129,13 @@ impl Network {
         self.node.cluster.clone()
     }
 
-    /// Why pods cannot be reached, with the cure.
+    /// Describes why pods cannot be reached, and how to fix that.
     pub(crate) fn problem(&self) -> Option<String> {
         self.node.problem.borrow().clone()
     }
 
-    /// Returns once the policy and the host ports of a pod are in force. After an error, none of its containers may start.
+    /// Returns once the network policies and the host ports of a pod are in force. After an error, none of its
+    /// containers may start.
     pub(crate) async fn add_pod(&self, uid: &str, address: Ipv4Addr, host_ports: &[HostPort]) -> Result<(), String> {
         self.node.add_pod(uid, address, host_ports).await
     }
@@ -162,8 +167,8 @@ struct NetworkPoll {
 }
 
 impl NetworkPoll {
-    /// Adds this node to the DNS names. Pods resolve the names of nodes, and the control plane sends only the other
-    /// nodes.
+    /// Adds this node to the DNS names in the cluster's network. Pods can resolve the names of all nodes, but the
+    /// control plane sends only the names of the other nodes.
     fn add_own_name(&self, mut network: ClusterNetwork) -> ClusterNetwork {
         if !network.is_delta {
             let hosts = &mut network.dns.get_or_insert_default().hosts;
@@ -172,7 +177,8 @@ impl NetworkPoll {
         network
     }
 
-    /// Waits for the next change. The first call returns the whole network. `None` if the node was removed.
+    /// Waits for the next change of the cluster's network. The first call returns all of it. `None` if the node was
+    /// removed.
     async fn next(&mut self) -> Option<ClusterNetwork> {
         let mut backoff = RetryBackoff::default();
         let mut last_refusal = None;

@@ -40,8 +40,8 @@ impl PodHost {
     pub(crate) fn delete_directory(&self, uid: &str) -> io::Result<()> {
         let directory = self.directory.join(uid);
 
-        // This removes the second mounts of the volumes below `/var/lib/kubelet`. It is needed even if the current
-        // runtime creates none: the agent may have run the pod with another runtime before.
+        // A pod's volumes may also be mounted below `/var/lib/kubelet`. Remove those mounts even if the current runtime
+        // creates none, because the agent may have run the pod with another runtime before.
         let hidden = volumes::shown::hide_all(&directory);
         let unlinked = logs::shared::remove(&directory);
         let deleted = volumes::delete(&directory);

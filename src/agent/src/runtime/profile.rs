@@ -1,4 +1,4 @@
-//! [`Profile`]: the delays, time limits and messages that differ between runtimes.
+//! [`Profile`]: the delays, time limits and messages that differ between the agent's container runtimes.
 //!
 //! A profile holds only values. Behaviour that differs is behind [`Runtime`](super::Runtime) and the objects it
 //! returns.
@@ -9,7 +9,7 @@ use super::{StartError, StartReason};
 
 #[derive(Debug)]
 pub(crate) struct Profile {
-    /// The first delay after a start has failed.
+    /// The delay before the first retry after the start of a container has failed.
     pub(crate) retry: Duration,
     /// The time after the start of a container during which a failed probe does not count.
     pub(crate) warm_up: Duration,
@@ -29,9 +29,9 @@ pub(crate) struct Profile {
 /// Reasons and messages in the status of a Pod and in Events.
 #[derive(Debug)]
 pub(crate) struct Texts {
-    /// The reason of a container whose volume cannot be set up.
+    /// The reason in the `waiting` state of a container whose volume cannot be set up.
     pub(crate) failed_mount: StartReason,
-    /// The reason of a container that is being created, in a Pod with init containers.
+    /// The reason in the `waiting` state of a container that is being created, in a Pod with init containers.
     pub(crate) initializing: &'static str,
     /// Formats the message for a volume that cannot be set up.
     pub(crate) volume_error: fn(volume: &str, why: String) -> String,
@@ -41,7 +41,7 @@ pub(crate) struct Texts {
     pub(crate) back_off: fn(secs: u64, container: &str, pod: &str) -> String,
 }
 
-/// The values for real containers, which follow those of a kubelet.
+/// The values for containers from images. They follow those of a kubelet.
 pub(crate) const CONTAINERS: Profile = Profile {
     retry: Duration::from_millis(500),
     // A kubelet notices the start of a container about this late. Programs in images rely on that delay to open their
@@ -62,9 +62,9 @@ pub(crate) const CONTAINERS: Profile = Profile {
     },
 };
 
-/// The values for processes of the host, and for simulated containers.
+/// The values for containers that are processes of the host, and for simulated containers, which run nothing.
 pub(crate) const PROCESSES: Profile = Profile {
-    // A missing program may have been installed by the next attempt.
+    // The start is retried because a missing program may be installed meanwhile.
     retry: Duration::from_secs(10),
     warm_up: Duration::ZERO,
     exec_start: Duration::ZERO,

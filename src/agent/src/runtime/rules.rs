@@ -1,7 +1,7 @@
-//! [`ContainerRules`]: the decisions in the life of a container that the supervisor leaves to the runtime.
+//! [`ContainerRules`]: the decisions in the life of a container that differ between the agent's container runtimes.
 //!
-//! Real containers follow [`KubeletRules`]. Processes of the host and simulated containers follow the simpler
-//! [`ProcessRules`].
+//! Containers from images follow [`KubeletRules`]. Containers that are processes of the host, and simulated containers,
+//! which run nothing, follow the simpler [`ProcessRules`].
 
 use std::fmt::Debug;
 use std::io;
@@ -15,11 +15,11 @@ use crate::pod::references::References;
 use crate::pod::{Container, Pod};
 use crate::runtime::Sandbox;
 
-/// The time between the removal of a deleted pod from this node's Services and its SIGTERM. It lets other nodes remove
-/// the pod from their Services too.
+/// The time between the removal of a deleted pod from the Service endpoints that this node routes to, and the pod's
+/// SIGTERM. It lets other nodes stop routing to the pod too.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
-/// How long the removal from this node's Services may take. If the Raft leader has failed, the removal waits for the
-/// election of a new one.
+/// How long the removal of a pod from this node's Service endpoints may take. The control plane makes that change, so
+/// after a failure of the Raft leader it has to wait for the election of a new one.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) trait ContainerRules: Debug + Send + Sync {
@@ -32,7 +32,8 @@ pub(crate) trait ContainerRules: Debug + Send + Sync {
     /// Whether the later containers of the Pod start only after the postStart hook of this container.
     fn holds_back_later_containers(&self, container: &Container) -> bool;
 
-    /// Returns the image with which a container that was `started` has to be replaced, given the current Pod.
+    /// Returns the image with which a running container has to be replaced, if `pod` names another image by now.
+    /// `started` is the specification with which the container was started.
     fn find_replacement_image(&self, pod: &Pod, started: &Container) -> Option<String>;
 
     /// Returns the arguments that an `exec` probe with this `command` runs.

@@ -69,8 +69,9 @@ pub(crate) fn read_interfaces(pid: &str) -> BTreeMap<String, [u64; 8]> {
     parse_interfaces(&std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default())
 }
 
-/// Parses `/proc/PID/net/dev`. The `procfs` crate is not used: it loses the order of the interfaces, which decides
-/// which of them are kept, and it rejects the whole table if a pod puts Unicode white space into one name.
+/// Parses `/proc/PID/net/dev`. The `procfs` crate is not used, for two reasons. It loses the order of the interfaces,
+/// and this function keeps only the first 32. It also rejects the whole table if a pod puts Unicode white space into
+/// one name.
 fn parse_interfaces(table: &str) -> BTreeMap<String, [u64; 8]> {
     let parse = |line: &str| {
         let (name, numbers) =

@@ -39,7 +39,8 @@ async fn a_frozen_replica_is_skipped() {
     agent.stop().await.expect("stops");
 }
 
-/// When the replica of a running agent dies, the long poll fails over, and a new pod is started and reported.
+/// When the replica of a running agent dies, the agent's long poll for its Pods moves to another replica, and a new pod
+/// is started and reported.
 #[tokio::test]
 async fn fails_over_when_its_replica_dies() {
     let plane = FakeControlPlane::start(2).await;
@@ -56,9 +57,10 @@ async fn fails_over_when_its_replica_dies() {
     agent.stop().await.expect("stops");
 }
 
-/// An agent that was given one replica fails over to another one when the first dies, hangs or has no leader, and still
-/// knows the other replica after a restart. The agent skips a learned address that belongs to a foreign server, and
-/// accepts a learned address that is not in the replica's certificate.
+/// An agent that was given one replica learns the addresses of the others from it. The agent fails over to another
+/// replica when the first dies, hangs or has no leader, and still knows the other replica after a restart. It skips a
+/// learned address that belongs to another control plane, and accepts a learned address that is not in the replica's
+/// certificate.
 #[tokio::test]
 async fn learns_the_other_replicas() {
     for fault in [None, Some(Fault::Silent), Some(Fault::Status(503))] {
@@ -121,8 +123,8 @@ async fn a_retried_registration_creates_one_node() {
     agent.stop().await.expect("stops");
 }
 
-/// The agent stops after the response to its registration was lost. At its next start it finds the registration on
-/// disk, and completes it.
+/// The agent stops after the response to its registration was lost. At its next start it finds the unfinished
+/// registration in its data directory, and completes it.
 #[tokio::test]
 async fn a_restarted_agent_completes_its_registration() {
     let plane = FakeControlPlane::start(1).await;
@@ -138,7 +140,7 @@ async fn a_restarted_agent_completes_its_registration() {
     agent.stop().await.expect("stops");
 }
 
-/// The agent does not retry a registration if the name is taken or the join token is refused.
+/// The agent does not retry a registration if the node's name is taken or the join token is refused.
 #[tokio::test]
 async fn a_refused_registration_stops_the_agent() {
     let plane = FakeControlPlane::start(1).await;

@@ -66,7 +66,8 @@ async fn clients_are_moved_away_from_a_failed_replica() {
     }
 }
 
-/// A new connection does not wait until the gateway has found out that its replica hangs.
+/// If the replica in use hangs, a new connection goes to another replica without waiting until the gateway has detected
+/// the hang.
 #[tokio::test]
 async fn a_replica_that_only_accepts_is_skipped() {
     let plane = FakeControlPlane::start(2).await;
@@ -89,7 +90,8 @@ async fn without_a_ready_replica_any_is_used() {
     assert_eq!(connect(&plane, gateway).await.1, 1);
 }
 
-/// A silent connection keeps the gateway running for longer than its idle timeout.
+/// An open connection without traffic keeps the gateway running for longer than its idle timeout. The gateway ends
+/// after that connection is closed.
 #[tokio::test]
 async fn the_gateway_ends_when_it_is_idle() {
     let plane = FakeControlPlane::start(1).await;

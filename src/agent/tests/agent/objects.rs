@@ -21,8 +21,8 @@ fn spec_with_volume(paths: usize) -> Value {
     })
 }
 
-/// An object is downloaded once, however many Pods use it and whichever replica the agent asks. A Pod whose volume
-/// would have too many copies of the object waits, and the other Pods run.
+/// An object is downloaded once, however many Pods use it and whichever replica the agent asks. A Pod waits if the
+/// copies of the object in its volume would exceed the size limit of 32 MiB, and the other Pods run.
 #[tokio::test]
 async fn each_object_is_read_once() {
     let plane = FakeControlPlane::start(2).await;
@@ -47,7 +47,8 @@ async fn each_object_is_read_once() {
     agent.stop().await.expect("stops");
 }
 
-/// While the replicas run release 0.3.0, the agent keeps its Pods. After their upgrade it receives new Pods again.
+/// While the replicas run release 0.3.0, which lacks the routes for downloading Pods and objects, the agent keeps its
+/// Pods. After their upgrade it receives new Pods again.
 #[tokio::test]
 async fn an_agent_waits_for_the_upgrade_of_a_replica() {
     let plane = FakeControlPlane::start(1).await;
@@ -138,8 +139,8 @@ async fn a_pod_does_not_wait_for_the_rest_of_a_batch() {
     place_with_maps(&plane, "other", 1..2);
     plane.report("other", "running", |report| report["state"] == "running").await;
 
-    // Check that `other` did not start only because the request for the batch timed out: the agent would then have
-    // requested `m2` a second time.
+    // The agent has requested `m1` and `m2` together, as one batch. Check that `other` did not start only because that
+    // request timed out: the agent would then have requested `m2` a second time.
     plane.change(|state| state.withheld = None);
     plane.report("waiting", "running", |report| report["state"] == "running").await;
     assert_eq!(plane.state(|state| state.object_queries.iter().filter(|it| it.ends_with("/m2")).count()), 1);

@@ -1,5 +1,6 @@
-//! Tests what only the process runtime does, observed through the agent's reports, the kubelet endpoint and the
-//! processes of the host.
+//! Tests what only the process runtime does, which runs each container as a process of the host. The tests observe the
+//! status reports that the agent sends to the control plane, the agent's kubelet endpoint, and the processes of the
+//! host.
 //!
 //! In the command of a Pod, `$$` means `$`. So the pid of a shell, `$$`, is written as `$$$$`.
 
@@ -353,8 +354,8 @@ async fn events_are_reported() {
     agent.stop().await.expect("stops");
 }
 
-/// While 300 clients without a certificate keep their connections open, the endpoint still serves its own control
-/// plane, and refuses certificates with other names.
+/// While 300 clients without a certificate keep their connections open, the kubelet endpoint still serves its own
+/// control plane, and refuses certificates with other names.
 #[tokio::test]
 async fn the_endpoint_serves_its_control_plane_whatever_others_do() {
     let plane = FakeControlPlane::start(1).await;

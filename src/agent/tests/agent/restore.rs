@@ -62,8 +62,10 @@ async fn a_deleted_pod_that_had_not_finished_runs_again() {
     agent.stop().await.expect("stops");
 }
 
-/// After a lost response the agent sends a full heartbeat and its reports again. The control plane may have been
-/// restored from a backup that has another port of the node, or a deleted Pod whose end the agent has already reported.
+/// After a lost response the agent sends its status reports again, and a *full* heartbeat, which has the fields that
+/// the usual short one omits, such as the kubelet port. It does so because the control plane may have been restored
+/// from a backup. That backup may have another port of the node, or a deleted Pod whose end the agent has already
+/// reported.
 #[tokio::test]
 async fn an_interruption_makes_the_agent_report_again() {
     let plane = FakeControlPlane::start(1).await;

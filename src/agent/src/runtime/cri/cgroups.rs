@@ -56,8 +56,8 @@ impl Cgroups {
         format!("/{}{}", self.root, if self.uses_systemd { ".slice" } else { "" })
     }
 
-    /// Adds the settings that depend on the host's cgroups. A container gets no swap beyond its limit, and with v2 an
-    /// OOM kill ends all of its processes.
+    /// Adds the settings that depend on the host's cgroups. A container's memory and swap together may not exceed its
+    /// memory limit, and with v2 an OOM kill ends all of the container's processes.
     pub(super) fn complete(&self, resources: &mut api::LinuxContainerResources) {
         if self.is_v2 || self.mount.join("memory/memory.memsw.limit_in_bytes").exists() {
             resources.memory_swap_limit_in_bytes = resources.memory_limit_in_bytes;
@@ -134,8 +134,8 @@ impl Cgroups {
         self.mount.join(if self.is_v2 { "" } else { controller }).join(cgroup.trim_start_matches('/'))
     }
 
-    /// Gives all pods together the CPU weight of all CPUs, in competition with the services of the host. The cgroup
-    /// exists only while a sandbox runs.
+    /// Gives the cgroup of all pods the CPU weight of a request for all of the host's CPUs. With this weight the pods
+    /// compete with the services of the host. That cgroup exists only while a sandbox runs.
     pub(super) async fn weigh_root(&self) -> io::Result<()> {
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| i64::try_from(cpus.get()).unwrap_or(1));
         self.limit(&self.root(), CgroupLimits::new(Quantity::milli(cpus * 1000), None, None)).await

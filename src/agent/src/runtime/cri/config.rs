@@ -13,7 +13,8 @@ use crate::runtime::cri::cgroups::Cgroups;
 use crate::runtime::cri::{api, names, resources, security};
 use crate::runtime::{Attempt, ContainerConfig, Mount, StartError};
 
-/// The label whose value is the agent's data directory. Sandboxes and containers without it are never removed.
+/// The label whose value is the agent's data directory. The agent never removes a sandbox or container that lacks this
+/// label.
 pub(super) const AGENT_LABEL: &str = "quilt.sh/agent-directory";
 pub(super) const UID_LABEL: &str = "io.kubernetes.pod.uid";
 /// The file in the directory of a pod that its containers get as `/etc/hosts`.
@@ -156,8 +157,8 @@ pub(super) fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// Returns the labels of a kubelet, by which `crictl` and collectors of logs and metrics find the pod, and the agent's
-/// own label.
+/// Returns the agent's own label and the labels that a kubelet sets. `crictl` and collectors of logs and metrics find
+/// the pod by the kubelet's labels.
 fn labels(node: &NodeSettings, pod: &Pod) -> HashMap<String, String> {
     let labels = [
         ("io.kubernetes.pod.name", pod.name.clone()),

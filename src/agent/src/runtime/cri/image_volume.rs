@@ -1,7 +1,8 @@
 //! Mounts an image as a volume, in a way that works with every release of containerd.
 //!
-//! A container that is never started, the *holder*, owns the files: containerd keeps its snapshot, counts its image as
-//! used, and removes both with the sandbox. The mount is in the pod's directory, and ends with the pod's other volumes.
+//! A container that is never started, the *holder*, owns the files: containerd keeps the holder's snapshot, counts the
+//! image as used, and removes the holder and its snapshot with the sandbox. The mount is in the pod's directory, and is
+//! unmounted with the pod's other volumes.
 
 use std::ffi::CString;
 use std::io;

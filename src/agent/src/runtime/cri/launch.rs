@@ -27,8 +27,8 @@ const START_ERROR: &str = "StartError";
 /// How many seconds the connection that starts a container stays open after the agent has ended.
 const HOLD_SECS: &str = "20";
 
-/// Starts a container, and removes its earlier attempts. Returns the ID and the state of the container, which may have
-/// exited already.
+/// Starts a container, and removes the containers that are left from before its restarts. Returns the ID and the state
+/// of the container, which may have exited already.
 pub(super) async fn start(
     client: &Client,
     uid: &str,
@@ -92,8 +92,9 @@ async fn try_start(
 
 /// Starts a created container.
 ///
-/// If the connection of this call closes, containerd kills the program, which may have begun, and reports that it has
-/// never run. So the call has a connection of its own, which a `sleep` process keeps open if the agent ends.
+/// If the connection of this call closes, containerd kills the container's program and reports that it has never run,
+/// even if it has begun to run. So the call has a connection of its own, which a `sleep` process keeps open if the
+/// agent ends.
 async fn start_container(socket: &Path, id: &str) -> Result<(), Status> {
     let stream = UnixStream::connect(socket).await.map_err(|error| Status::unavailable(error.to_string()))?;
     let holder = stream.as_fd().try_clone_to_owned().and_then(|copy| {

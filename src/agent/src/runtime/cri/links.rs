@@ -7,7 +7,8 @@ use quilt_values::well_known::API_SERVICE;
 
 use crate::runtime::Environment;
 
-/// Returns the variables for the API, and for the Services in `namespace` unless the Pod disables `enableServiceLinks`.
+/// Returns the variables for the Kubernetes API at the address `api`. Adds those for the Services in `namespace`,
+/// unless the Pod disables `enableServiceLinks`.
 pub(super) fn variables(
     cluster: &ClusterNetwork,
     api: SocketAddr,

@@ -47,8 +47,9 @@ fn full_name(pod: &Pod) -> Option<String> {
 pub(super) fn dns_config(pod: &Pod, server: Ipv4Addr, resolv_conf: Option<&Path>) -> (DnsConfig, Option<String>) {
     let mut host = ResolvConf::read(resolv_conf);
 
-    // A Pod with this policy may be the cluster's name server itself. So it gets the real servers behind
-    // systemd-resolved, and not the cluster's.
+    // If the host uses systemd-resolved, give a Pod with the DNS policy `Default` the servers that systemd-resolved
+    // asks. Otherwise the Pod would get the cluster's name server in place of the loopback address, and the Pod may be
+    // that name server itself.
     if pod.spec.dns_policy == "Default" && !pod.spec.host_network && host.servers == [SYSTEMD_STUB] {
         let mut servers = ResolvConf::read(Some(SYSTEMD_SERVERS.as_ref())).servers;
         servers.retain(|server| server.is_ipv4() && !server.is_loopback());

@@ -16,8 +16,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::runtime::pidfd::Pidfd;
 
-/// The interval of polls while the process seems to run. These polls matter only if the PID was reused before the agent
-/// opened its pidfd, which then watches the wrong process.
+/// How often the container runtime is asked for the status while the process seems to run. These polls matter only if
+/// the PID was reused before the agent opened its pidfd, so that the pidfd watches the wrong process.
 const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(60);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);

@@ -24,8 +24,8 @@ use crate::runtime::cri::{Node, lock, logs, streams};
 use crate::runtime::statistics::Counter;
 use crate::runtime::{Adoption, Attempt, ContainerRun, Exec, Exit, RunId, Signal};
 
-/// The timeout for a stop that must never kill the container. The agent's supervisor of the container decides when to
-/// kill.
+/// The timeout for a stop that must never kill the container. The agent itself decides when to kill, and then makes
+/// another call with a timeout of 0.
 const NEVER_SECS: i64 = 10 * 365 * 24 * 3600;
 
 /// The runtime's status of a container.
@@ -48,7 +48,7 @@ impl Inspection {
             // Report an OOM kill only if the container has failed. With cgroup v1, a container may survive the OOM kill
             // of one of its processes, and succeed.
             ("OOMKilled", code) if code != 0 => Exit::OutOfMemory,
-            // The host has restarted.
+            // The runtime reports this reason after the host has restarted.
             ("Unknown", _) => Exit::Unknown,
             (_, code) => Exit::Code(code),
         }
@@ -144,7 +144,8 @@ async fn wait(client: &Client, id: &str, mut watch: ExitWatch, was_killed: impl 
                 };
             }
             Ok(found) if found.status.state() == ContainerState::ContainerRunning => {}
-            // The runtime has lost track of the container. It is killed, so that it does not run beside its successor.
+            // The runtime has lost track of the container. Kill the container, so that it does not keep running beside
+            // the container that replaces it.
             Ok(_) if stop(client, id, 0).await.is_ok() => return Exit::Unknown,
             Err(status) if status.code() == Code::NotFound => return Exit::Unknown,
             _ => {}

@@ -37,7 +37,8 @@ use crate::runtime::{
     StartError, StartReason, VolumePaths,
 };
 
-/// How often a stop or a removal is tried before it is left to the periodic clean-up.
+/// How often a stop or a removal of a sandbox is tried. What remains after that is left to the agent's periodic removal
+/// of leftover sandboxes.
 const REMOVAL_TRIES: u32 = 25;
 
 #[derive(Debug, Clone)]
@@ -422,7 +423,8 @@ impl Sandbox for CriSandbox {
 
             let mut sandbox_config = self.config(sandbox.attempt);
             if let Some(context) = sandbox_config.linux.as_mut().and_then(|linux| linux.security_context.as_mut()) {
-                // A privileged ephemeral container may have been added after the sandbox was created.
+                // Mark the sandbox as privileged if this container is, because a privileged ephemeral container may
+                // have been added to the Pod after the sandbox was created.
                 context.privileged |= attempt.container.security_context.privileged;
             }
 

@@ -99,7 +99,7 @@ pub(super) fn for_sandbox(pod: &Pod) -> api::LinuxSandboxSecurityContext {
         namespace_options: Some(namespaces(pod, None)),
         selinux_options: selinux(process),
         run_as_user: process.run_as_user.map(number),
-        // A runtime accepts no group without a user.
+        // Pass the group only if there is a user, because a runtime accepts no group without a user.
         run_as_group: process.run_as_user.and(process.run_as_group).map(number),
         readonly_rootfs: true,
         supplemental_groups: groups(pod),
@@ -275,8 +275,8 @@ mod tests {
         }
     }
 
-    /// Returns the context of a container whose Pod has the `securityContext` `of_pod`, which itself has `own`, and
-    /// whose image has the user `user`.
+    /// Returns the CRI security context of a container. `of_pod` is the `securityContext` of its Pod, `own` is that of
+    /// the container, and `user` is the user of its image.
     fn context(of_pod: &Value, own: &Value, user: &str) -> Result<api::LinuxContainerSecurityContext, String> {
         let pod = pod(&json!({"securityContext": of_pod, "containers": [{"name": "a", "securityContext": own}]}));
         for_container(&pod, &pod.spec.containers[0], &image(user), None, Path::new("/profiles"))

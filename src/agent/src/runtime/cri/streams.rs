@@ -42,8 +42,8 @@ pub(crate) async fn exec(client: &Client, id: &str, command: Exec<'_>, streams: 
         ExecRequest { container_id: id.to_owned(), cmd: command.arguments.to_vec(), tty, stdin, stdout, stderr };
     let url = client.runtime().exec(request).await.map_err(|status| to_error(&status))?.into_inner().url;
 
-    // Disconnect after the client has left only with a terminal. Without one the connection is kept, because the
-    // command would block on output that is not read.
+    // When the client has left, disconnect from the runtime only if the command has a terminal. A command without a
+    // terminal would block on output that is not read, so its connection is kept.
     let leave = if tty { streams.client_left().then(|()| sleep(LEAVE_DELAY)).boxed() } else { pending().boxed() };
     carry(&url, wanted, streams, leave).await
 }

@@ -18,13 +18,13 @@ use crate::runtime::cri::{Node, SANDBOX_STARTS_MAX, containerd};
 /// agent process made.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
-/// Removes the remains of all pods except those with `known` uids. Only those pods may start meanwhile.
+/// Removes what is left of all pods except those with `known` uids. Only the known pods may start meanwhile.
 pub(super) async fn remove_others(node: &Node, known: &BTreeSet<String>) -> Result<(), Status> {
     let NodeSettings { data_dir, cgroups, .. } = &node.settings;
     remove_sandboxes(&node.client, data_dir, known).await?;
 
-    // Take all permits, so that no sandbox is being created during this step. A new sandbox has its network before it
-    // is listed, and that network would be removed as unused.
+    // Take all permits to create sandboxes, so that no sandbox is being created during this step. A new sandbox has its
+    // address and network namespace before the runtime lists it, and they would be removed as unused.
     if node.opened.elapsed() > SETTLED_AFTER
         && let Ok(_no_starts) = node.sandbox_starts.try_acquire_many(SANDBOX_STARTS_MAX.into())
     {
@@ -72,8 +72,8 @@ pub(super) async fn remove_sandboxes(
 /// Removes the shims, addresses and network namespaces that containerd has no record of, because it was killed while it
 /// created them.
 async fn remove_unrecorded(client: &Client, data_dir: &Path) -> Result<(), Status> {
-    // Find the shims before reading the lists. A sandbox or container is listed before its shim runs, so a shim that is
-    // missing from the later lists is certainly a leftover.
+    // Find the shims before listing the sandboxes and containers. containerd lists a sandbox or container before its
+    // shim runs, so a shim whose ID is missing from the later lists is certainly a leftover.
     let shims = containerd::find_shims(data_dir);
     let containers: BTreeSet<_> = client.containers(None).await?.into_iter().map(|container| container.id).collect();
     let ids: BTreeSet<_> = client.sandboxes(None).await?.into_iter().map(|sandbox| sandbox.id).collect();
@@ -83,7 +83,7 @@ async fn remove_unrecorded(client: &Client, data_dir: &Path) -> Result<(), Statu
 
     let name = |file: &Path| file.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut addresses_in_use = 0;
-    // The plugin `host-local` has a file for each address, whose first line is the id of the sandbox.
+    // The CNI plugin `host-local` has a file for each address, whose first line is the id of the sandbox.
     for file in files(&containerd::addresses(data_dir)).iter().filter(|file| name(file).parse::<IpAddr>().is_ok()) {
         if std::fs::read_to_string(file).is_ok_and(|text| !ids.contains(text.lines().next().unwrap_or_default())) {
             info!(address = %name(file), "freeing an address that no sandbox has");

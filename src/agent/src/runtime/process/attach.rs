@@ -1,8 +1,8 @@
 //! Attaches clients to running containers: to their output from now on, and to their standard input if they have one.
 //!
-//! The input is a named pipe beside the pipes of the output. With `stdinOnce` only the agent keeps that pipe open for
-//! writing, so that the input ends when the first client leaves or the agent exits. Otherwise the container itself
-//! keeps the pipe open.
+//! A container here is a process of the host. Its input is a named pipe in the directory of its log. With `stdinOnce`
+//! only the agent keeps that pipe open for writing, so that the input ends when the first client leaves or the agent
+//! exits. Otherwise the container itself keeps the pipe open.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -24,8 +24,8 @@ use crate::runtime::{ContainerRun, Exec, Exit, Signal};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much output is discarded after its client has left. Then the pipe is closed, which ends commands such as `yes`.
 const DISCARDED_BYTES_MAX: u64 = 1 << 30;
-/// The delay between the last input of a client that has left and the hang-up of its terminal, which discards unread
-/// input.
+/// After a client has left, its terminal is hung up this long after the last input. The delay lets the command read
+/// that input, because a hang-up discards unread input.
 const HANG_UP_DELAY: Duration = Duration::from_secs(1);
 
 /// A channel that is closed when the command has exited.

@@ -107,7 +107,8 @@ fn command_of(keeper: &[OsString]) -> io::Result<Command> {
     Ok(command)
 }
 
-/// Creates a link below `root` for each mount, because containers have no mount namespace. `pod` is the directory of the pod.
+/// Creates a link below `root` for each mount, because a container that is a process of the host has no mount
+/// namespace. `pod` is the directory of the pod.
 pub(super) fn link_mounts(mounts: &[Mount], root: &Path, pod: &Path) -> Result<(), String> {
     let failed = |error: io::Error| format!("cannot link a volume mount: {error}");
     durable::private_directory(root).map_err(failed)?;
@@ -127,8 +128,9 @@ pub(super) fn link_mounts(mounts: &[Mount], root: &Path, pod: &Path) -> Result<(
             if target == *host_path {
                 continue;
             }
-            // The link has another target, from before the data directory moved or from an earlier pod, so remove it.
-            // But keep a working link in a volume that outlives the pod, because it may belong to another program.
+            // The link has another target, from before the agent's data directory moved or from an earlier pod, so
+            // remove it. But keep a working link in a volume that outlives the pod, because that link may belong to
+            // another program.
             let is_own = || parent.canonicalize().is_ok_and(|parent| parent.starts_with(pod));
             if !link.exists() || (is_own() && !target.starts_with(pod)) {
                 std::fs::remove_file(&link).map_err(failed)?;
@@ -158,7 +160,8 @@ fn not_runnable(program: Option<&str>, image: &str) -> String {
     let not_pulled = format!("this agent runs programs of its host and does not pull image \"{image}\"");
     match program {
         None => format!("{not_pulled}: set a command that exists on the host"),
-        // The control plane sets this image where the specification has none.
+        // The control plane sets `NO_IMAGE` as a placeholder where the specification has no image, so the message does
+        // not name it.
         Some(program) if image == NO_IMAGE => format!("\"{program}\" is not an executable on this host"),
         Some(program) => format!("\"{program}\" is not an executable on this host, and {not_pulled}"),
     }
@@ -193,8 +196,8 @@ mod tests {
         }
     }
 
-    /// The links are renewed after the data directory was moved or copied, although after a copy their old targets
-    /// still exist. A link that belongs to the host is never replaced.
+    /// The links are renewed after the agent's data directory was moved or copied, although after a copy their old
+    /// targets still exist. A working link in a volume outside the pod's directory is never replaced.
     #[test]
     fn links_follow_a_moved_or_copied_directory() {
         let directory = tempfile::tempdir().expect("a directory");

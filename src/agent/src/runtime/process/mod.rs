@@ -22,9 +22,9 @@
 //! - **Termination.** SIGTERM to the process group, then SIGKILL after the grace period, but not within 2 s of SIGTERM.
 //!   When the first process exits, the rest of its group is killed.
 //! - **Restart of the agent.** Containers keep running. Their output goes through named pipes, where up to 64 KiB wait
-//!   for the next agent; then writers block. Keepers store the exit codes of containers that exit meanwhile. If the
-//!   host crashes, the exit code is unknown, and reported as 137 with the reason `ContainerStatusUnknown`, as a kubelet
-//!   does.
+//!   for the next agent; then writers block. Keepers (see below) store the exit codes of containers that exit
+//!   meanwhile. If the host crashes, the exit code is unknown, and reported as 137 with the reason
+//!   `ContainerStatusUnknown`, as a kubelet does.
 //!
 //! A *keeper* is a small parent process that waits for one container and writes its exit code to a file.
 
@@ -201,7 +201,7 @@ impl Sandbox for ProcessSandbox {
             let process = match &self.runtime.keeper {
                 Some(keeper) => {
                     let exit_file = log.exit_file(number);
-                    // The file may exist from a previous container with the same restart count.
+                    // Remove the exit file that a previous container with the same restart count may have left.
                     durable::remove_optional(&exit_file)?;
                     let extras = launch::extras(container, &attach::input_pipe(log));
                     let mut command = launch.keeper_command(keeper, &extras, &exit_file, pipes)?;

@@ -1,7 +1,7 @@
 //! [`Output`]: copies the output of a container from two named pipes to its log.
 //!
 //! The container has its pipes open for reading as well, so it gets no SIGPIPE when the agent stops. Its output stays
-//! in the pipe until the next agent reads it.
+//! in the pipes until the agent has restarted and reads it.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -31,7 +31,7 @@ pub(super) struct ContainerPipes {
     pub(super) stderr: File,
 }
 
-/// The task that copies the output of one run. When it is dropped, the pipes stay for the next agent.
+/// The task that copies the output of one run of a container. When it is dropped, the pipes stay for a restarted agent.
 #[derive(Debug)]
 pub(super) struct Output {
     pub(super) live: Arc<Live>,
@@ -124,7 +124,8 @@ async fn copy(
             },
         };
 
-        // Each pipe is read only once, so that a busy stream delays neither the other stream nor the end.
+        // Read each pipe only once in each pass of the loop, so that a busy stream delays neither the other stream nor
+        // the check of `finished`.
         for (stream, pipe) in pipes {
             if let Ok(count @ 1..) = pipe.try_read(&mut buffer) {
                 pass_on(stream, &buffer[..count], &room);

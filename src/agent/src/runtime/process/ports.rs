@@ -145,7 +145,8 @@ mod tests {
         assert_eq!(socket("/dev/null"), None);
     }
 
-    /// A socket for all addresses is reached by loopback, unless that leads to the socket of another program.
+    /// A socket that listens on all addresses is reached at the loopback address, unless that address leads to the
+    /// socket of another program.
     #[test]
     fn sockets_of_others_are_not_reached() {
         let ip = |text: &str| text.parse::<IpAddr>().expect("an address");

@@ -1,6 +1,7 @@
 //! Writes the files of volumes with ConfigMaps, Secrets, tokens and fields of the Pod.
 //!
-//! Real containers get them as a kubelet lays them out, so that all change at once and programs can watch `..data`:
+//! Containers that are processes of the host get plain files. Containers from images get the files as a kubelet lays
+//! them out, so that all change at once and programs can watch `..data`:
 //!
 //! ```text
 //! ..2026_01_08_10_00_00.123456789/name    the file
@@ -72,7 +73,7 @@ pub(super) fn check_complete(volume: &Volume, references: &References) -> Result
     Ok(())
 }
 
-/// Returns a function that gives the mode and the owner of each file, by its path, for real containers.
+/// Returns a function that gives the mode and the owner of each file, by its path, for containers from images.
 pub(super) fn access(volume: &Volume, pod: &Pod) -> impl Fn(&str) -> (u32, Option<u32>) + use<> {
     let group = pod.spec.security_context.fs_group;
     let user = common_user(pod);
@@ -198,7 +199,8 @@ fn write_version(
     Ok(())
 }
 
-/// Writes the files for processes: replaces each file atomically, and deletes all others in the directory.
+/// Writes the files for containers that are processes of the host: replaces each file atomically, and deletes all
+/// others in the directory.
 pub(super) fn write(directory: &Path, files: &Files, mode: Option<u32>) -> io::Result<()> {
     for (name, bytes) in files {
         let path = file_path(directory, name)?;

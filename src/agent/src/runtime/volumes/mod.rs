@@ -1,12 +1,12 @@
 //! [`VolumeLayout`]: how a runtime wants the volumes of a pod laid out on the host.
 //!
-//! The supervisor decides which volumes a pod needs and what they contain. The layout creates them in the form that the
-//! containers of its runtime can use.
+//! The supervisor, the part of the agent that manages each pod, decides which volumes a pod needs and what they
+//! contain. The layout creates them in the form that the containers of its runtime can use.
 //!
 //! | module | job |
 //! | --- | --- |
-//! | [`mounter`] | the layout for real containers, which get what a kubelet creates |
-//! | [`private`] | the layout for processes, which get private directories and need no root |
+//! | [`mounter`] | the layout for containers from images, which get what a kubelet creates |
+//! | [`private`] | the layout for containers that are processes of the host: private directories, without root |
 //! | [`files`] | writes the files of ConfigMaps, Secrets and tokens |
 //! | [`mount`] | mounts a tmpfs or a `subPath` |
 //! | [`shown`] | mounts volumes a second time, at the paths where a kubelet has them |
@@ -68,7 +68,7 @@ pub(crate) trait VolumeLayout: Debug + Send + Sync {
     /// Creates a `subPath` if it is missing, and returns the path that the container gets.
     fn prepare_sub_path(&self, sub_path: SubPath<'_>) -> Result<PathBuf, String>;
 
-    /// Returns those `mountOptions` of a local claim that have no effect, and the reason.
+    /// Returns those `mountOptions` that have no effect on a claim whose data is on this node, and the reason.
     fn find_ignored_options<'a>(&self, claimed: &Claimed, options: &'a [String]) -> (Vec<&'a str>, &'static str);
 
     /// Returns a path at which a program that runs as root can safely read the directory of a claim. The layout may
@@ -99,7 +99,7 @@ pub(crate) struct SubPath<'a> {
     pub(crate) mount_point: PathBuf,
 }
 
-/// Returns the message for a volume that an I/O error has prevented.
+/// Returns the message for a volume whose creation has failed with an I/O error.
 pub(crate) fn describe_creation_error(volume: &Volume, error: &io::Error) -> String {
     format!("cannot create volume \"{}\": {error}", volume.name)
 }
@@ -120,7 +120,8 @@ pub(crate) fn size_limit(volume: &Volume) -> Option<Quantity> {
     Quantity::from_value(limit).ok().filter(|limit| *limit > Quantity::ZERO)
 }
 
-/// Whether real containers get the volume on the node's disk, in the directory of their pod, rather than in memory.
+/// Whether containers from images get the volume on the node's disk, in the directory of their pod, rather than in
+/// memory.
 pub(crate) fn is_on_disk(volume: &Volume) -> bool {
     let has_no_medium = |source: &Value| source["medium"].as_str().unwrap_or_default().is_empty();
     volume.config_map.is_some() || volume.empty_dir.as_ref().is_some_and(has_no_medium)

@@ -30,8 +30,8 @@ pub(super) fn tmpfs(path: &Path, bytes: Option<i64>, group: Option<u32>) -> io::
     Ok(rustix::mount::mount("tmpfs", path, "tmpfs", MountFlags::empty(), options.as_c_str())?)
 }
 
-/// Opens `path`, which is in `volume`, and creates it as a directory if it is missing. Links may be on the way if they
-/// stay inside the volume.
+/// Opens `path`, which is in `volume`, and creates it as a directory if it is missing. The path may contain symbolic
+/// links if they stay inside the volume.
 fn open_beneath(volume: &Path, path: &Path) -> io::Result<OwnedFd> {
     let outside = || io::Error::other("it leads out of its volume");
     let existing = path.ancestors().find(|path| path.symlink_metadata().is_ok()).ok_or_else(outside)?;
@@ -64,12 +64,14 @@ fn open_beneath(volume: &Path, path: &Path) -> io::Result<OwnedFd> {
     Ok(current)
 }
 
-/// Reads a regular file that a container may have put into a volume. Links may be on the way if they stay inside it.
+/// Reads a regular file that a container may have put into a volume. The path may contain symbolic links if they stay
+/// inside the volume.
 pub(crate) fn read_beneath(volume: &Path, path: &str, bytes_max: u64) -> io::Result<String> {
     let root = fs::open(volume, DIRECTORY, Mode::empty())?;
     let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
 
-    // `O_PATH` only refers to the file until its type is checked. Opening a device or a pipe would have effects.
+    // Use `O_PATH`, which refers to the file without opening it, until its type is checked. Opening a device or a pipe
+    // would have side effects.
     let found = match fs::openat2(root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), beneath) {
         Err(Errno::XDEV) => return Err(io::Error::other("it leads out of its volume")),
         found => found?,
@@ -91,7 +93,8 @@ pub(crate) fn read_beneath(volume: &Path, path: &str, bytes_max: u64) -> io::Res
     String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8"))
 }
 
-/// Mounts a file or directory of a volume at `target`, where no container can replace it before the runtime uses it.
+/// Mounts a file or directory of a volume at `target`. Unlike `path`, `target` cannot be replaced by a container before
+/// the container runtime uses it.
 pub(super) fn bind_beneath(volume: &Path, path: &Path, target: &Path) -> io::Result<()> {
     let source = open_beneath(volume, path)?;
     create_mount_point(target, file_type(&fs::fstat(&source)?) == FileType::Directory)?;

@@ -1,5 +1,5 @@
-//! [`Mounter`]: the layout of volumes for real containers, which see only what is mounted for them and may run as any
-//! user.
+//! [`Mounter`]: the layout of volumes for containers from images, which see only what is mounted for them and may run
+//! as any user.
 //!
 //! The containers get what a kubelet creates: modes for any user, ownership by `fsGroup`, tmpfs for Secrets, read-only
 //! files that change atomically, a bind mount for each `subPath`, and devices. All of this needs root.
@@ -28,7 +28,8 @@ use crate::pod::references::{Claimed, References};
 use crate::pod::{Container, Pod, Resources, VolumeDevice};
 use crate::runtime::{Environment, Mount, VolumePaths, inside};
 
-/// The [`VolumeLayout`] for real containers. It also performs the steps that exist only where volumes are mounted.
+/// The [`VolumeLayout`] for containers from images. It also performs the steps that exist only where volumes are
+/// mounted.
 #[derive(Debug)]
 pub(crate) struct Mounter;
 
@@ -47,7 +48,8 @@ impl VolumeLayout for Mounter {
         0o777
     }
 
-    /// Applies the `fsGroup` and the `mountOptions` to a directory of the agent or to a `local` volume.
+    /// Applies the `fsGroup` and the `mountOptions` to a claim whose data is in a directory that the agent provides, or
+    /// in a `local` volume.
     fn prepare_claim(&self, volume: PodVolume<'_>, path: PathBuf, directory: &Path) -> io::Result<PathBuf> {
         let PodVolume { volume, pod, references } = volume;
         let name = &volume.name;
@@ -88,7 +90,8 @@ impl VolumeLayout for Mounter {
     fn write_files(&self, volume: PodVolume<'_>, path: &Path, content: &Files) -> Result<(), String> {
         let PodVolume { volume, pod, references } = volume;
         if let Err(missing) = files::check_complete(volume, references) {
-            // As with a kubelet, a volume that was set up keeps its files, and containers restart with them.
+            // A ConfigMap, Secret or key is missing. As with a kubelet, that is no error for a volume that was set up
+            // before: it keeps its files, and containers restart with them.
             return if path.join(files::DATA).exists() { Ok(()) } else { Err(missing) };
         }
 

@@ -6,8 +6,9 @@
 //! DATA/pods/UID/shown/VOLUME -> that path
 //! ```
 //!
-//! The link is created first and removed last, so it distinguishes these mounts from the mounts of drivers, even after
-//! a crash. Below the kubelet's directory, this module deletes only empty directories that are not mount points.
+//! `DATA` is the agent's data directory. The link in the second line is created before the mount and removed after it,
+//! so it distinguishes these mounts from the mounts of drivers, even after a crash. Below the kubelet's directory, this
+//! module deletes only empty directories that are not mount points.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -37,8 +38,8 @@ impl Mounter {
             let Some(target) = locate(pod, volume, references) else { continue };
             let link = pod_directory.join(LINKS).join(&volume.name);
 
-            // Look a remote volume up in the mount table only: its server may be down, and every access to its files
-            // would then block.
+            // Look a volume of a CSI driver or an NFS server up in the mount table only: its server may be down, and
+            // every access to its files would then block.
             let is_shown = match find_source(volume, references) {
                 Some(_) => mounts::is_listed(&target).unwrap_or(false),
                 None => is_same_directory(source, &target),

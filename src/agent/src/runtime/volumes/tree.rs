@@ -125,7 +125,8 @@ pub(crate) fn measure(directory: &Path) -> DiskUsage {
 pub(crate) fn delete(directory: &Path) -> io::Result<()> {
     unmount_all(directory)?;
 
-    // The walk enters no mount: a `mount.nfs` that a killed agent has started may finish only now.
+    // Do not enter mounts, so that their files are not deleted. A mount may appear even after the unmount above, if a
+    // `mount.nfs` that a killed agent has started finishes only now.
     let emptied = walk(directory, false, |parent, name, stat| {
         let flags = if file_type(stat) == FileType::Directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
         fs::unlinkat(parent, name, flags)

@@ -12,7 +12,7 @@ every_real_runtime!(
     a_slow_hook_leaves_time_to_exit
 );
 
-/// Returns the phases that were reported for a placement, without consecutive repetitions.
+/// Returns the phases that the agent has reported for the Pod `id`, without consecutive repetitions.
 fn phases(plane: &FakeControlPlane, id: &str) -> Vec<String> {
     let reports = plane.state(|state| state.reports.get(id).cloned().unwrap_or_default());
     let mut phases: Vec<String> =

@@ -6,7 +6,8 @@ use crate::suite::Plane;
 
 every_real_runtime!(ephemeral_containers_join_a_running_pod);
 
-/// Returns the status of the ephemeral container `name` in a report, or null if the report has none.
+/// Returns the status of the ephemeral container `name` in the agent's report about a Pod, or null if the report has
+/// none.
 fn ephemeral_status(report: &Value, name: &str) -> Value {
     let mut statuses = report["pod_status"]["ephemeralContainerStatuses"].as_array().into_iter().flatten();
     statuses.find(|status| status["name"] == name).cloned().unwrap_or_default()

@@ -125,7 +125,7 @@ async fn a_pod_ends_with_its_last_container(plane: &Plane) {
     content(&up).await;
 
     plane.terminate("p");
-    // The slow container still has its grace period, so the placement is still reported as running.
+    // The slow container still has its grace period, so the Pod is still reported as running.
     let ending = plane.report("p", "ending", |report| container(report)["state"]["terminated"].is_object()).await;
     assert_eq!(ending["state"], "running");
     assert_eq!(container(&ending)["ready"], false);

@@ -9,11 +9,12 @@ use crate::support::{Agent, LIMIT};
 every_real_runtime!(followers_get_every_line_of_a_rotated_log, only_the_previous_run_keeps_its_log);
 
 const FILE_BYTES_MAX: u64 = 20_000;
-/// The lines of one batch. With their timestamps they are larger than one log file, but smaller than two.
+/// How many lines the container writes in one batch. With their timestamps they are larger than one log file, but
+/// smaller than two.
 const BATCH_LINES: u32 = 500;
 
-/// The container writes a batch of lines whenever the following client has received the previous batch. The stream ends
-/// with the container.
+/// The container writes a batch of lines whenever the client that follows its log has received the previous batch. The
+/// client's stream ends with the container.
 async fn followers_get_every_line_of_a_rotated_log(plane: &Plane) {
     let mut options = plane.agent_options();
     options.log_bytes_max = FILE_BYTES_MAX;

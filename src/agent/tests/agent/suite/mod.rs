@@ -1,4 +1,6 @@
-//! The tests that every runtime must pass. Each test is written once, and runs as `suite::FILE::TEST::RUNTIME`.
+//! The tests that every container runtime of the agent must pass: `cri`, which uses containerd, `process`, which runs
+//! processes of the host, and `simulated`, which runs nothing. Each test is written once, and runs as
+//! `suite::FILE::TEST::RUNTIME`.
 //!
 //! In the command of a Pod, `$$` means `$`. So the pid of a shell, `$$`, is written as `$$$$`.
 
@@ -79,7 +81,8 @@ impl Plane {
     }
 
     fn agent_options(&self) -> AgentOptions {
-        // On a test host, the overlays of containers cannot be in the test's directory.
+        // The `cri` tests run in Linux namespaces that imitate a host (see `host`). There the test's directory cannot
+        // hold the overlay mounts of containers, so the agent gets another data directory.
         let data = if self.isolates() { "/var/lib/agent" } else { "data" };
         AgentOptions { runtime: self.runtime, ..self.control.options(data) }
     }
@@ -106,7 +109,7 @@ impl Deref for Plane {
     }
 }
 
-/// Returns the status of the first main container in a report.
+/// Returns the status of the first main container in a report, which is the agent's message about the status of a Pod.
 pub(crate) fn container(report: &Value) -> &Value {
     &report["pod_status"]["containerStatuses"][0]
 }

@@ -92,8 +92,9 @@ fn spec(port: u16, probes: &Value) -> Value {
     json!({"terminationGracePeriodSeconds": 1, "hostNetwork": true, "containers": [container]})
 }
 
-/// Returns why a `kind` of probe, such as "Liveness", has ended the container's last run. Under the `cri` runtime the
-/// termination message is the container's own, so only an Event has the reason.
+/// Returns why a `kind` of probe, such as "Liveness", has ended the container's last run. The runtime that runs
+/// processes of the host puts the reason into the termination message. With the `cri` runtime only the container writes
+/// that message, so the reason is read from an Event.
 async fn probe_failure(plane: &Plane, report: &Value, kind: &str) -> String {
     let strip_kind = |message: &Value, kind: &str| {
         let reason = message.as_str()?.strip_prefix(&format!("{kind} probe failed: "))?;

@@ -32,8 +32,8 @@ async fn a_container_restarts_while_the_control_plane_is_down(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// The container of a deleted Pod exits while the agent is stopped. The next agent cannot reach the control plane, but
-/// still removes that Pod without restarting it, and leaves another Pod running.
+/// The container of a deleted Pod exits while the agent is stopped. The restarted agent cannot reach the control plane,
+/// but still removes that Pod without restarting it, and leaves another Pod running.
 async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &Plane) {
     let [signals, go] = ["signals", "go"].map(|name| plane.directory.path().join(name));
     let script = format!(
@@ -50,8 +50,8 @@ async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &
     content(&signals).await;
     plane.report("p", "running", |report| container(report)["ready"] == true).await;
 
-    // The Pod just disappears from the node's list, as after a forced deletion: nothing in the Pod says that it was
-    // deleted.
+    // The Pod just disappears from the control plane's list of this node's Pods, as after a forced deletion: nothing in
+    // the Pod says that it was deleted.
     plane.change(|state| {
         state.assignments.remove("p");
     });

@@ -25,7 +25,7 @@ impl Agent {
 
         let task = if has_containers {
             // Give the agent its own Tokio runtime, so that all its tasks end with it, as they do when its process
-            // exits. The next agent needs the ports that those tasks listen on.
+            // exits. An agent that the test starts afterwards needs the ports that those tasks listen on.
             tokio::task::spawn_blocking(|| tokio::runtime::Runtime::new().expect("threads").block_on(run))
         } else {
             tokio::spawn(run)

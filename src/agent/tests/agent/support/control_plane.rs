@@ -163,7 +163,7 @@ impl FakeControlPlane {
         });
     }
 
-    /// Waits for a report of a placement that satisfies a condition.
+    /// Waits until a report for the placement `id` satisfies a condition, and returns that report.
     pub(crate) async fn report(&self, id: &str, what: &str, satisfies: impl Fn(&Value) -> bool) -> Value {
         self.until(&format!("{id}: {what}"), |state| {
             state.reports.get(id)?.iter().find(|report| satisfies(report)).cloned()
@@ -171,7 +171,8 @@ impl FakeControlPlane {
         .await
     }
 
-    /// Returns a client for the kubelet endpoint that has the control plane's name in a certificate signed by `issuer`.
+    /// Returns a client for the kubelet endpoint. Its certificate has the control plane's name, and is signed by
+    /// `issuer`.
     pub(crate) fn log_client(&self, issuer: Option<&CertifiedIssuer<'static, KeyPair>>) -> reqwest::Client {
         Self::client_named(issuer, "quilt:cluster:c-1")
     }

@@ -29,7 +29,8 @@ fn refuse(status: u16, code: &str) -> Option<Response<Full<Bytes>>> {
     Some(answer)
 }
 
-/// Returns the refusal of a node token. Its details say which node and token the control plane has received.
+/// Returns the refusal of a node token, with which an agent authenticates. Its details say which node and token the
+/// control plane has received.
 fn refuse_token(token: &str) -> Option<Response<Full<Bytes>>> {
     let node = json!({"control_plane": "cp-1", "cluster_id": "c-1", "node_id": "n-1", "token_sha256": sha256(token)});
     let details = json!({"field": "node", "received": node});
@@ -194,13 +195,14 @@ fn register(header: &dyn Fn(&str) -> String, body: &Value, state: &mut State) ->
     json_answer(201, &answer)
 }
 
-/// Answers with the objects whose ids are in the query. Waits while one of them is withheld.
+/// Answers with the objects whose ids are in the query. Waits while the test holds one of them back with
+/// `State::withheld`.
 async fn read_objects(
     query: Option<&str>,
     state: &Mutex<State>,
     version: &watch::Sender<u64>,
 ) -> Option<Response<Full<Bytes>>> {
-    // Like release 0.4.0, the fake ignores the size limit that follows the ids.
+    // Like the control plane of release 0.4.0, the fake ignores the size limit that follows the ids in the query.
     let query = query.and_then(|query| query.split("&max_bytes=").next());
     if let Some(query) = query {
         state.lock().expect("lock").object_queries.push(query.to_owned());

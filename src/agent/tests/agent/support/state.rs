@@ -21,7 +21,8 @@ pub(crate) struct State {
     pub(crate) removed: bool,
     pub(crate) heartbeats: Vec<Value>,
     pub(crate) events: Vec<Value>,
-    /// The status with which a proxy refuses the next request that carries Events.
+    /// The HTTP status with which the next request that carries Events is refused, as if by a proxy in front of the
+    /// control plane.
     pub(crate) events_refusal: Option<u16>,
     /// The Events of the request that the proxy has refused.
     pub(crate) refused_events: Vec<Value>,
@@ -29,17 +30,17 @@ pub(crate) struct State {
     pub(crate) assignments: BTreeMap<String, Value>,
     /// The reports that the agent has sent, by placement id.
     pub(crate) reports: BTreeMap<String, Vec<Value>>,
-    /// The ids of the objects that an agent has read, in order.
+    /// The ids of the objects, such as Pods and ConfigMaps, that an agent has downloaded, in order.
     pub(crate) fetched: Vec<String>,
     /// The queries of the requests for objects, including those that wait.
     pub(crate) object_queries: Vec<String>,
     /// The id of an object that is withheld: requests for it wait until this field changes.
     pub(crate) withheld: Option<String>,
-    /// Identifies the key that signs tokens.
+    /// Identifies the key that signs service account tokens.
     pub(crate) token_key: String,
     /// Whether the control plane has only the routes of release 0.3.0.
     pub(crate) is_outdated: bool,
-    /// How often an agent has requested tokens.
+    /// How often an agent has requested service account tokens.
     pub(crate) token_requests: usize,
     /// The CA file that the control plane has now.
     pub(crate) ca: Option<String>,

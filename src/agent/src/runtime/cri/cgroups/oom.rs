@@ -22,8 +22,8 @@ pub(in crate::runtime::cri) struct OomWatch {
     uid: String,
     /// The pod's number of OOM kills when the watch began. With v2, it includes the kills in the pod's containers.
     kills_before: Option<u64>,
-    /// An eventfd for v1, whose counter lacks the kills in containers. The kernel signals it when the pod or a cgroup
-    /// above it runs out of memory.
+    /// An eventfd, only with cgroup v1, where the pod's number of OOM kills does not include the kills in its
+    /// containers. The kernel signals the eventfd when the pod or a cgroup above it runs out of memory.
     events: Option<OwnedFd>,
     events_count_until: Instant,
 }

@@ -23,8 +23,8 @@ const VARIABLES: [&str; 8] =
 #[derive(Debug)]
 pub(super) struct HostFacts {
     snapshotter: &'static str,
-    /// A hash of the other inputs whose change needs a restart of containerd: its program, the network namespace and
-    /// [`VARIABLES`].
+    /// A hash of containerd's program file, the network namespace and [`VARIABLES`]. The hash is written into the
+    /// configuration, so that containerd is restarted when one of them changes.
     environment: String,
 }
 
@@ -81,8 +81,8 @@ pub(crate) fn uses_overlays(paths: &Paths) -> bool {
         && std::fs::read_to_string(paths.config()).is_ok_and(|config| config.contains(r#"snapshotter = "overlayfs""#))
 }
 
-/// Returns containerd's `config.toml`. It is in version 2 of the format, which containerd 2 converts. Each release
-/// ignores the plugins that it does not have.
+/// Returns containerd's `config.toml`. It is in version 2 of the format, which containerd 2 converts. One file suits
+/// all releases of containerd, because each ignores the plugins that it does not have.
 pub(super) fn containerd(paths: &Paths, facts: &HostFacts) -> String {
     let HostFacts { snapshotter, environment } = facts;
     let may_lower_oom_score = host::may_lower_oom_score();

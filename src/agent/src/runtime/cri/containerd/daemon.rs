@@ -202,8 +202,8 @@ pub(super) async fn kill_containers(paths: &Paths) {
     }
 }
 
-/// A shim: the process that containerd starts to watch a sandbox, or to watch a container that cannot reach the shim of
-/// its sandbox.
+/// A shim: a process that containerd starts to watch a sandbox. A container that cannot reach the shim of its sandbox
+/// gets a shim of its own.
 pub(crate) struct Shim {
     /// The ID of that sandbox or container.
     pub(crate) id: String,

@@ -49,8 +49,9 @@ pub(super) async fn check(socket: &Path, cni_file: &Path, subnet: Ipv4Net) -> Re
     }
 }
 
-/// Checks the runtime's status, and returns whether systemd manages its cgroups. The error is a problem and its cure.
-/// Only containerd shows its configuration in the status.
+/// Checks the runtime's status, and returns whether systemd manages its cgroups. The error is a problem and how to fix
+/// it. The checks of the runtime's configuration apply only to containerd, because no other runtime shows its
+/// configuration in the status.
 fn check_status(status: &StatusResponse, cni_file: &Path, subnet: Ipv4Net) -> Result<bool, (String, String)> {
     let config = status.info.get("config").and_then(|config| serde_json::from_str::<Value>(config).ok());
     let config = config.unwrap_or_default();

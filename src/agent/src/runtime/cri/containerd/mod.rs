@@ -101,7 +101,7 @@ impl Drop for Containerd {
     }
 }
 
-/// Refuses invalid options before the node joins.
+/// Refuses invalid options. Called before the node joins its cluster.
 pub(crate) fn check_options(options: &ContainerOptions) -> Result<(), AgentError> {
     if options.socket.is_some() && options.registries_file.is_some() {
         let reason = "it has no effect with --cri-socket: configure the registries in that runtime".to_owned();

@@ -31,7 +31,8 @@ pub(crate) struct Registries {
     logins: BTreeMap<String, AuthConfig>,
 }
 
-/// A value in the file, with its place. Errors name the place and never quote the value, since it may be a password.
+/// A value in the file, with its *place*: the path of keys that leads to it. Errors name the place and never quote the
+/// value, since it may be a password.
 struct Field<'a> {
     place: String,
     value: &'a Value,
@@ -244,7 +245,7 @@ impl Registries {
         };
 
         let tables: String = self.mirrors(registry).iter().map(table).collect();
-        // containerd 1.6 ignores a file without any `host` table.
+        // Write an empty `host` table if there are no mirrors, because containerd 1.6 ignores a file without one.
         format!("{}{}", tls(registry), if tables.is_empty() { "[host]\n" } else { &tables })
     }
 

@@ -90,7 +90,7 @@ fn names(docker: &Value, oci: &Value) -> Option<ArchiveNames> {
 
     let mut names = ArchiveNames { complete: Vec::new(), short: Vec::new(), image_count: manifests.len() };
     for annotations in manifests.iter().map(|manifest| &manifest["annotations"]) {
-        // The standard annotation often has only a tag.
+        // Use the standard annotation only if it looks like a whole name, because it often has only a tag.
         let standard =
             annotations["org.opencontainers.image.ref.name"].as_str().filter(|name| name.contains([':', '/']));
         let Some(name) = annotations[NAME_ANNOTATION].as_str().or(standard) else { continue };

@@ -18,7 +18,7 @@ use crate::runtime::cri::containerd::find_program;
 /// The names of the image. The tag is not `latest`, which Pods would try to pull. The second name is for trying a
 /// rolling update.
 pub const DEMO_NAMES: [&str; 2] = ["demo:1", "demo:2"];
-/// How long to wait for the agents, which may still be starting.
+/// How long an import waits for the containerd of each agent, which may still be starting.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The programs of the image. Each is copied if the host has it and busybox lacks it.
@@ -31,7 +31,8 @@ const FILES: [(&str, &str); 3] = [
     ("etc/nsswitch.conf", "hosts: files dns\n"),
 ];
 
-/// The start of the default command. After SIGTERM it keeps serving until the Services have dropped the Pod.
+/// The first lines of the default command. After SIGTERM the command keeps serving for 2 s, until the Pod is no longer
+/// an endpoint of its Services.
 const PROLOGUE: &str = r#"#!/bin/sh
 trap 'sleep 2; exit' TERM INT
 read -r name < /proc/sys/kernel/hostname

@@ -92,7 +92,7 @@ impl Images {
     /// Lists the largest images, the largest first.
     pub(crate) async fn list(&self) -> Option<Vec<NodeImage>> {
         let describe = |api::Image { mut repo_digests, mut repo_tags, size, .. }| {
-            // The runtime returns the names in any order.
+            // Sort the names, because the runtime returns them in any order.
             repo_digests.sort();
             repo_tags.sort();
             NodeImage { names: repo_digests.into_iter().chain(repo_tags).take(NAMES_MAX).collect(), size_bytes: size }
@@ -225,7 +225,7 @@ impl Images {
         Err(StartError { reason: StartReason::Other("ErrImagePull"), message })
     }
 
-    /// Looks an image up, and protects it from removal until its container exists.
+    /// Looks an image up, and protects it from removal until the container that needs it exists.
     async fn inspect(&self, about: About<'_>, name: &str, image: &str) -> Result<Option<api::Image>, StartError> {
         let call = || {
             let mut images = self.client.images();

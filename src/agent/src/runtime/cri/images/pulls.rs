@@ -20,8 +20,8 @@ const PARALLEL_MAX: usize = 4;
 const UNCHECKED_TIME: Duration = Duration::from_secs(2 * 60 * 60);
 /// How long all downloads may stand still after [`UNCHECKED_TIME`].
 const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
-/// A pull is cancelled when no Pod has waited for it for this long. A change of a Pod interrupts its wait too, but the
-/// Pod then waits again at once.
+/// A pull is cancelled when no Pod has waited for it for this long. It is not cancelled at once, because a Pod that
+/// changes stops waiting and then immediately waits again.
 const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq)]

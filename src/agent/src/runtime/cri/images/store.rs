@@ -132,8 +132,8 @@ impl ImageStore {
         Ok(true)
     }
 
-    /// Imports an archive, and waits until the runtime knows all `names`. `index_name` is the name for the archive as a
-    /// whole.
+    /// Imports an archive, and waits until the runtime knows all `names`. `index_name` is an additional name for the
+    /// archive's index, and so for its only image.
     async fn import(&self, mut file: &File, names: &[String], index_name: Option<&String>) -> Result<(), AgentError> {
         let ctr = find_program("ctr")
             .ok_or_else(|| host_error("ctr is not installed".to_owned(), "install it: it is part of containerd"))?;

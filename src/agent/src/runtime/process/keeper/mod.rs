@@ -2,17 +2,19 @@
 //! of a process, so the keeper writes it to a file. An agent that was not running when the container exited finds it
 //! there.
 //!
-//! The agent starts it as `<keeper> [OPTION…] EXIT_FILE PROGRAM NAME [ARGUMENT…]`, in the environment and the directory of
-//! the container. The keeper's standard input becomes the standard output of the container, which also inherits its
-//! standard error. On its own standard output it reports one line to the agent: `started PID TICKS` or `failed REASON`.
-//! The container has its own process group, so signals to it do not reach the keeper. The options are:
+//! The agent starts it as `<keeper> [OPTION…] EXIT_FILE PROGRAM NAME [ARGUMENT…]`, in the environment and the directory
+//! of the container. `NAME` is the program's `argv[0]`. The keeper's standard input becomes the standard output of the
+//! container, which also inherits the keeper's standard error. On its own standard output the keeper reports one line
+//! to the agent: `failed REASON`, or `started PID TICKS` with the start time of the process in clock ticks. The
+//! container has its own process group, so signals to it do not reach the keeper. The options are:
 //!
 //! - `--stdin PATH`: a named pipe for the standard input, which never ends.
 //! - `--stdin-once PATH`: a named pipe for the standard input, which ends when its last writer has closed it.
 //! - `--tty`: the container gets a terminal.
 //!
-//! As `<keeper> --terminal PROGRAM NAME [ARGUMENT…]` it becomes the program itself, in a new session whose terminal is the
-//! standard input. A process can do that only for itself.
+//! As `<keeper> --terminal PROGRAM NAME [ARGUMENT…]` the keeper starts a new session, makes its standard input the
+//! controlling terminal, and replaces itself with the program. The agent needs this mode because a process can start a
+//! session only for itself.
 
 pub(super) mod terminal;
 
@@ -108,7 +110,8 @@ fn start(mut arguments: impl Iterator<Item = OsString>) -> io::Result<ExitCode> 
 
 /// Starts the container, waits for it, and writes the exit file.
 fn keep(exit_file: &Path, mut command: Command, extras: Extras) -> io::Result<()> {
-    // The directory is reached through its descriptor, so that it is found even after the data directory has moved.
+    // Reach the directory of the exit file through a descriptor, so that it is found even after the agent's data
+    // directory has moved.
     let directory = File::open(exit_file.with_file_name("."))?;
     let name = exit_file.file_name().unwrap_or_default();
     let exit_file = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
