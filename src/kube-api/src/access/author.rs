@@ -10,9 +10,10 @@ use ring::digest::{SHA256, digest};
 pub(crate) const SEPARATOR: char = '\u{1f}';
 
 const SYSTEM_USERS: [&str; 3] = ["system:controller:", "system:node:", "quilt:node:"];
-/// A service account that uses one of these programs stands for a person, as in a pipeline.
+/// A service account that uses one of these programs is taken to act for a person, as in a CI pipeline.
 const TOOLS: [&str; 3] = ["kubectl", "helm", "quiltd"];
-/// The prefix of the session of a restore. Other sessions are hexadecimal.
+/// The prefix that marks the session of a *restore*, which writes earlier or exported versions of objects back into a
+/// cluster. Other sessions are hexadecimal.
 const RESTORE: &str = "r";
 
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +22,7 @@ pub(crate) struct Author<'a> {
     pub(crate) user: &'a str,
     /// The program as the client names it, such as `kubectl apply` or `Helm`. It may be empty.
     pub(crate) program: &'a str,
-    /// An id that is the same for all writes of one run of the program. Empty if the program does not name its runs.
+    /// An id that is the same for all writes of one run of the program. Empty if the program sends no session id.
     pub(crate) session: &'a str,
 }
 
@@ -67,14 +68,15 @@ pub fn of_request(user: String, headers: &HeaderMap) -> String {
 }
 
 /// Returns the author to store for all transactions of a restore of objects. Several restores in one run of the program
-/// get the same author. `plan` is the id of the restore's plan, which is used as the session if the request names none.
+/// get the same author. `plan` is the id of the restore's list of intended changes. It is used as the session if the
+/// request has no session id.
 pub(crate) fn format_for_restore(user: &str, program: &str, headers: &HeaderMap, plan: &str) -> String {
     let session = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok());
     let session = session.filter(|session| !session.is_empty()).unwrap_or(plan);
     format!("{user}{SEPARATOR}{program}{SEPARATOR}{RESTORE}{}", shorten(session))
 }
 
-/// Shortens a session id to 12 hexadecimal digits, because every change stores it.
+/// Shortens a session id to 12 hexadecimal digits. That saves space, because the id is stored with every change.
 fn shorten(session: &str) -> String {
     hex::encode(&digest(&SHA256, session.as_bytes()).as_ref()[..6])
 }

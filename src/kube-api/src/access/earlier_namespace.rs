@@ -1,14 +1,14 @@
 //! Protects the history of a deleted namespace from the users of a new namespace with the same name.
 //!
-//! Permissions in a namespace do not cover an earlier namespace of that name. Reading its past needs the permission to
-//! read the kind in all namespaces.
+//! Permissions in a namespace do not cover an earlier namespace of that name. To read the past versions of an object in
+//! the earlier namespace, a user needs the permission to read that object's kind in all namespaces.
 
 use quilt_proto::Revision;
 use quilt_raft::{ReadError, View};
 
 use crate::store::NAMESPACES;
 
-/// Returns the revision at which the namespace that has this name in `view` was created, if that is after `at`.
+/// Looks up the Namespace `namespace` in `view`. Returns the revision of its creation, if that is later than `at`.
 pub(crate) fn find_later_creation(
     view: &View,
     cluster: &str,

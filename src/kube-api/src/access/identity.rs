@@ -62,7 +62,8 @@ pub struct Identity {
     pub bound: Option<Arc<Bound>>,
 }
 
-/// The clusters in which an [`Identity`] exists. All others look absent to it, whatever its groups are.
+/// The clusters in which an [`Identity`] is accepted. Its requests for any other cluster are answered as if that
+/// cluster did not exist, whatever its groups are.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {
@@ -70,7 +71,7 @@ pub enum Scope {
     ControlPlane,
     /// The clusters of this tenant.
     Tenant(String),
-    /// The cluster with this id, whose authority has issued the credential.
+    /// Only the cluster with this id, for example because that cluster has issued the credential.
     Cluster(String),
     /// The union of these scopes.
     Several(Vec<Self>),
@@ -115,8 +116,8 @@ pub enum IdentityKind {
 }
 
 impl Identity {
-    /// Returns the name of this user in the history of changes. It includes the name of the key, and is shortened,
-    /// since each change stores it.
+    /// Returns the name of this user in the history of changes. It includes the name of the user's API key or admin
+    /// key, if there is one. It is shortened to save space, since it is stored with each change.
     #[must_use]
     pub fn author(&self) -> String {
         let name = match self.extra.get(KEY_NAME).and_then(|names| names.first()) {
@@ -159,8 +160,8 @@ impl PeerCertificate {
         Self(certificate.and_then(ClientCertificate::parse).map(Arc::new))
     }
 
-    /// Parses the whole chain of a peer. If `authorities`, which the operator trusts, have issued it, it is verified at
-    /// once.
+    /// Parses the whole chain of a peer. `authorities` are the external CAs that the operator trusts. If one of them
+    /// has issued the certificate, the certificate is verified at once.
     #[must_use]
     pub fn from_chain(chain: &[CertificateDer<'static>], authorities: Option<&dyn ClientCertVerifier>) -> Self {
         match authorities.and_then(|authorities| ClientCertificate::verify(authorities, chain)) {

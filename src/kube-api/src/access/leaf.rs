@@ -20,9 +20,9 @@ pub enum AcceptedLeaf {
     /// as the certificates of agents are.
     ///
     /// For a kubelet, a matching digest is never enough: one of `authorities` must have issued the certificate too.
-    /// Tenants write the Nodes of their clusters, and could put there the digest of another cluster's kubelet, which
-    /// trusts this control plane. A kubelet's certificate never passes as self-signed, because it always has a separate
-    /// issuer, even if the kubelet has generated that issuer itself.
+    /// The reason is that tenants write the Nodes of their clusters. A tenant could enter the digest of another
+    /// cluster's kubelet, and that kubelet trusts this control plane. A kubelet's certificate never passes as
+    /// self-signed, because it always has a separate issuer, even if the kubelet has generated that issuer itself.
     Node { sha256: Option<[u8; 32]>, user: String, authorities: Vec<CertificateDer<'static>> },
 }
 

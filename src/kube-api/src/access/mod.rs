@@ -1,13 +1,13 @@
 //! Decides who sends a request, and whether and how often they may: authentication ([`authn`]), authorization
 //! ([`authz`]), request [`limits`] and the [`audit`] log.
 //!
-//! [`authorize`] is synchronous and reads only the view of the state that it is given. So before a request is refused,
-//! the check can be repeated on a linearizable view, and a write checks its credential in the same state as its object.
-//! The records that the decision depends on become the *guards* of the identity: each transaction that the request
-//! commits requires that they have not changed.
+//! [`authorize`] is synchronous and reads only the view of the replicated state that it is given. This has two uses.
+//! Before a request is refused, the check can be repeated on a linearizable view. And a write can check its credential
+//! in the same view from which it reads its object. The records that the decision depends on become the *guards* of the
+//! identity: each transaction that the request commits requires that those records have not changed.
 //!
 //! *Cluster time* is the clock of the replicated state, which all replicas share. *Root paths* are those that do not
-//! begin with `/clusters/{id}`.
+//! begin with `/clusters/{id}`. The *built-in cluster* is the cluster `default`, which every control plane has.
 
 pub mod audit;
 pub mod authn;
@@ -122,7 +122,8 @@ impl Credentials {
 
     /// Adds the client certificate of the connection. `now_secs` is wall time.
     pub(crate) fn or_certificate(self, peer: Option<&PeerCertificate>, now_secs: u64) -> Self {
-        // A certificate counts only without another credential, and a token of an external service is a credential too.
+        // A certificate is used only if the request has no other credential. `presented` does not know about a token of
+        // an external service, so that case is checked here.
         let peer = if self.reviewed.is_none() { peer } else { None };
         Self { presented: self.presented.or_certificate(peer, now_secs), ..self }
     }
@@ -141,8 +142,8 @@ impl Credentials {
         self.presented.is_empty() && self.reviewed.is_none()
     }
 
-    /// Returns the cluster that has issued the credential. The root paths address that cluster, since programs in Pods
-    /// know no other path.
+    /// Returns the cluster that has issued the credential. The root paths address that cluster, because programs in
+    /// Pods send their requests without the prefix `/clusters/{id}`.
     pub(crate) fn home(&self) -> Option<&str> {
         self.presented.home().or_else(|| self.reviewed.as_ref()?.scope.home())
     }
@@ -205,8 +206,8 @@ impl ClusterPath {
     }
 }
 
-/// Returns `refusal` for an unknown credential, or 503 while a new control plane has not stored its first keys yet:
-/// clients retry after a 503, but give up on a 401.
+/// Returns `refusal` for an unknown credential, or 503 while a new control plane has not stored its first admin and API
+/// keys yet. Clients retry after a 503, but give up on a 401.
 pub fn unavailable_while_starting(view: &View, refusal: Problem) -> Problem {
     match directory::find(view, ClusterId::built_in().as_str()) {
         Ok(None) => Problem::unavailable("the control plane is starting: its first keys are not stored yet"),
@@ -235,9 +236,9 @@ pub(crate) fn authorize(
 
     let found = directory::find(view, path.id.as_str())?;
     let Some(Entry { cluster, key, .. }) = found else { return Err(Problem::no_such_path()) };
-    // A cluster outside the identity's scope looks absent. That is also checked if the cluster was taken from a
-    // credential and not from the path, because any client can forge a token that names a cluster as its issuer, and
-    // send it next to a valid key.
+    // Answer a request for a cluster outside the identity's scope as if the cluster did not exist. Do so also if the
+    // cluster was taken from a credential and not from the path, because any client can forge a token that names a
+    // cluster as its issuer, and send that token next to a valid key.
     let is_named = path.named || path.id != ClusterId::built_in();
     if is_named && !identity.scope.covers(&cluster) {
         credentials.audit_event.forbidden();

@@ -41,8 +41,8 @@ struct StoredKey {
 }
 
 impl Roster {
-    /// Returns the digest of a permanent admin key in hexadecimal. A restored replica needs it, as does a replica that
-    /// joins.
+    /// Returns the digest of a permanent admin key in hexadecimal. A *permanent* key has the role `admin` and never
+    /// expires. A replica needs the digest when it is restored from a backup, and when it joins.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -135,7 +135,7 @@ impl Roster {
         self.find_login(view, &record_key(LOGIN_TOKENS, token)?).map(drop)
     }
 
-    /// Uses the token up, and creates a key in the same transaction.
+    /// Deletes the login token, and creates an admin key in the same transaction.
     ///
     /// # Errors
     /// See [`RosterError`]; [`RosterError::LoginToken`].

@@ -47,16 +47,16 @@ pub struct Authorities {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyMatch {
     Same,
-    /// The state is encrypted with another key. Holds that key's fingerprint, unless an earlier release wrote the
-    /// state.
+    /// The state is encrypted with another key. The value is that key's fingerprint. It is `None` if the state was
+    /// written by an earlier release, which stored no fingerprint.
     Other(Option<String>),
     /// The state has neither a fingerprint nor the CAs.
     Unknown,
 }
 
 impl Roster {
-    /// Looks for the stored fingerprint among the keys of `root`. If no fingerprint is stored, tries to decrypt a CA
-    /// instead.
+    /// Checks whether the state is encrypted with `root`, which holds several keys during a rotation. One of them must
+    /// have the stored fingerprint. If no fingerprint is stored, tries to decrypt the private key of a CA instead.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -74,7 +74,7 @@ impl Roster {
         }
     }
 
-    /// Stores the fingerprint of the root key, if there is none and the key decrypts the CAs.
+    /// Stores the fingerprint of the root key, if no fingerprint is stored yet and the key decrypts the CAs.
     ///
     /// # Errors
     /// See [`RosterError`].

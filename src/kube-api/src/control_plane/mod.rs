@@ -1,6 +1,6 @@
-//! [`Roster`]: the records of the control plane itself. This file has the *roster* proper: the list of all replicas
-//! that ever joined, with their ids. The other files have the tokens and CAs by which more can join, the admin keys,
-//! the root key (which encrypts sensitive data) and the settings.
+//! [`Roster`]: reads and writes the records of the control plane itself. This file has the *roster* proper: the list of
+//! all replicas that ever joined, with their ids. The submodules have the tokens and CAs by which more replicas can
+//! join, the admin keys, the root key (which encrypts sensitive data) and the settings.
 //!
 //! Only Raft knows who votes. The roster makes sure that no id is used twice: Raft forgets removed members, and a
 //! replica that returned under its old id without its data could vote twice in one term. The roster is also the queue
@@ -58,9 +58,10 @@ pub struct Entry {
     /// The `HOST:PORT` at which its peers reach the replica.
     pub address: String,
     pub standing: Standing,
-    /// When the standing last changed, in seconds since the Unix epoch.
+    /// When `standing` last changed, in seconds since the Unix epoch.
     pub since: u64,
-    /// Set if the replica joined with a token. It can then repeat its request with the same token and key.
+    /// Set if the replica joined with a token. It can then repeat its request to join with the same token and public
+    /// key, and gets the same id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joined_by: Option<JoinedBy>,
 }
@@ -182,7 +183,7 @@ impl Roster {
         .await
     }
 
-    /// Changes the standing of a replica. A removed replica stays removed.
+    /// Changes the state of a replica in the roster. A removed replica stays removed.
     ///
     /// # Errors
     /// See [`RosterError`].

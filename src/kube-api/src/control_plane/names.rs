@@ -18,7 +18,8 @@ pub struct SharedNames {
     pub names: BTreeSet<String>,
     /// The name that kubeconfigs use, with its port.
     pub endpoint: Option<(String, u16)>,
-    /// The floating address: the one of `names` that one replica holds at a time, with the port of the API there.
+    /// The *floating address*, with the port of the API there. It is an IP address in `names` that is assigned to the
+    /// host of one replica at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub floating: Option<SocketAddrV4>,
 }

@@ -26,7 +26,8 @@ const BATCH: Limit = Limit { records: 32, bytes: 256 << 10 };
 enum SealedPart {
     /// The record is a Secret, whose sealed part is stored beside its value.
     Secret,
-    /// The sealed part is in Base64 at this JSON pointer. The function returns its associated data.
+    /// The sealed part is in Base64 at this JSON pointer. The function derives the associated data of the encryption
+    /// from the record's storage key.
     Field(&'static str, fn(&Key) -> Vec<u8>),
 }
 
@@ -53,7 +54,8 @@ impl Roster {
     /// Re-encrypts all records, and returns how many it has written.
     ///
     /// # Errors
-    /// The first error that occurred. The other clusters are still processed, and another call does the rest.
+    /// The first error that occurred. The remaining resources and clusters are still processed. Calling this again
+    /// re-encrypts the records that were missed.
     pub async fn reseal_all(&self, root: &RootKey) -> Result<usize, RosterError> {
         let clusters = directory::stored_ids(&self.replica.read(Consistency::Linearizable, self.deadline).await?)?;
         let mut ranges = vec![(String::new(), IN_TENANT_RANGE)];

@@ -1,5 +1,6 @@
-//! [`RootKeyRecord`]: the replicated record of which root key is in use, and of its rotation and export. The root key
-//! encrypts stored secrets, so the record names keys only by their fingerprints.
+//! [`RootKeyRecord`]: the replicated record of which root key is in use, and of its rotation and export. The *root key*
+//! encrypts the secrets in the replicated state. So it must not be in that state itself, and the record names keys only
+//! by their fingerprints.
 
 use quilt_api_types::admin_keys::Rotation;
 use quilt_proto::{Compare, KeyPrefix};
@@ -25,8 +26,9 @@ pub struct RootKeyRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Export {
-    /// Only replicas have the key, so the operator still has to export it. This applies only during `epoch`, which
-    /// changes with each restore from a backup: a restore needs the key, so after one the operator must have a copy.
+    /// Only replicas have the key, so the operator still has to export it. This applies only while the control plane is
+    /// in `epoch`, a number that changes with each restore from a backup. A restore needs the key, so a changed epoch
+    /// shows that the operator already has a copy.
     Due {
         epoch: u64,
     },

@@ -25,8 +25,10 @@ impl Roster {
         KeyPrefix::resource("", TENANT_RANGE_GROUP, resource).ok()
     }
 
-    /// Replaces the record by the result of `change`, and returns that. After a conflict, `change` is called again.
-    /// The caller makes sure that the feature to which the record belongs is enabled in this control plane.
+    /// Replaces the record of `resource` by the result of `change`, and returns that. After a conflict, `change` is
+    /// called again.
+    /// If the record belongs to a feature that has to be enabled in this control plane, the caller must check that
+    /// first.
     ///
     /// # Errors
     /// See [`RosterError`].

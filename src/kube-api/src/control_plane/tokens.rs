@@ -79,7 +79,8 @@ impl Roster {
         Ok(stored_tokens(view)?.into_iter().map(|(_, _, info)| info).collect())
     }
 
-    /// Whether `token` is valid, or used up by a replica in the roster, which may repeat its request.
+    /// Whether `token` is valid, or was used by a replica in the roster. A token that is used up still counts, because
+    /// that replica may repeat its request to join.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -105,9 +106,9 @@ impl Roster {
         .await
     }
 
-    /// Adds the replica with this public key and address to the roster and returns its id. The same transaction uses
-    /// the token. A repeated request with the same token and key gets the same id, even if the token is used up by
-    /// then. `members` are the ids and addresses that Raft knows.
+    /// Adds the replica with this public key and address to the roster and returns its id. The same transaction deducts
+    /// one use from the token. A repeated request with the same token and key gets the same id, even if the token is
+    /// used up by then. `members` are the ids and addresses that Raft knows.
     ///
     /// # Errors
     /// See [`RosterError`]; [`RosterError::Token`], [`RosterError::AddressTaken`].

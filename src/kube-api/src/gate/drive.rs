@@ -100,7 +100,8 @@ impl Drop for DepartureGuard<'_> {
     }
 }
 
-/// A waker that remembers a wake-up that comes while the worker still has the future.
+/// A waker that stores a wake-up until `drive` waits for it. The wake-up may come while a worker is still polling the
+/// future.
 #[derive(Default)]
 struct StoredWakeUp(Notify);
 

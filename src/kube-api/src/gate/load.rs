@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 /// The time after its last request during which a tenant counts as using the replica.
 const RECENTLY: Duration = Duration::from_secs(10);
-/// A tenant's long work fills a leaky bucket, which drains at the rate of one core divided by this number.
+/// A tenant's *long work* is the CPU time of polls that take a millisecond or more. It fills a leaky bucket, which
+/// drains at the rate of one core divided by this number.
 const DRAIN_DIVISOR: u32 = 8;
 /// A tenant is heavy while its bucket needs longer than this to drain.
 const HEAVY: Duration = Duration::from_millis(100);

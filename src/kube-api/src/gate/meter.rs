@@ -3,7 +3,9 @@
 //! A *step* is one poll of the request's future. Code that reads, parses or renders calls [`quilt_shares::allowance`]
 //! to *charge* the request, which ends up here. The request's memory is covered by a *claim*, which is an amount
 //! reserved in the memory pool that all tenants share. In that pool each tenant has a guaranteed *share*, and borrows
-//! anything more from the *common part*. *Exempt* work, such as updating a shared cache, is not charged.
+//! anything more from the *common part*. A *holder* is the tenant or other party that a claim counts against. *Exempt*
+//! work, such as updating a shared cache, is not charged. A *worker* is a thread for long work, as opposed to the
+//! threads that serve connections.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -42,7 +44,8 @@ pub(super) enum Bounds {
     /// pool.
     Small,
     Usual,
-    /// The control plane's own work lets other work have the thread like any request, but is never refused.
+    /// No limits, for the control plane's own work. Like a request, that work yields its thread to other work, but it
+    /// is never refused.
     None,
 }
 
@@ -138,8 +141,8 @@ impl Allowance {
         output
     }
 
-    /// Charges the memory that the request keeps while it waits. This stops a request that uses too much even if its
-    /// handler never charges.
+    /// Charges the memory that the request keeps while it waits between two steps. This stops a request that uses too
+    /// much even if its handler never charges.
     ///
     /// # Errors
     /// The request is refused and can be dropped. A request that has proposed a write is never refused here, because it
@@ -307,16 +310,17 @@ impl Usage {
     fn take_memory(&mut self, gate: &Gate, bytes: usize) -> Result<(), Full> {
         while !self.memory.grow_if_free(bytes) {
             if !self.wait_for_memory(gate) {
-                // One last attempt: this tenant may be the largest holder only because another tenant has just returned
-                // its memory.
+                // Waiting has ended, usually because this tenant is the largest holder. Try once more anyway: it may
+                // have become the largest only because another tenant has just returned its memory.
                 return self.memory.grow(bytes);
             }
         }
         Ok(())
     }
 
-    /// Sleeps for a moment and returns true if another tenant holds more memory than this one. The largest holder is
-    /// refused as soon as it needs more, so the common part of the pool goes to the tenants that hold less.
+    /// Sleeps for a moment and returns true if another tenant holds more memory than this one. The tenant that holds
+    /// the most does not wait, so its request is refused at once. That request then returns its memory, and the waiting
+    /// tenants get it.
     fn wait_for_memory(&mut self, gate: &Gate) -> bool {
         let Some(step) = &mut self.step else { return false };
         let holder = self.memory.holder();

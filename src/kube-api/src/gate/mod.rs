@@ -1,11 +1,13 @@
-//! [`Gate`]: runs every request of both APIs under an *allowance*, which is a limit on its memory and CPU time.
+//! [`Gate`]: runs every request of the Kubernetes API and the Quilt API under an *allowance*, which is a limit on the
+//! request's memory and CPU time.
 //!
 //! A *pool* is a resource that tenants share, such as memory or threads. A *claim* is an amount taken from a pool, and
 //! its *holder* is the tenant or other party that it counts against. A *worker* is a thread for long work, as opposed
 //! to the threads that serve connections.
 //!
 //! A request begins as anonymous, with a small allowance. Once its sender is known, [`identify`] counts it against the
-//! pools of its tenant, and gives it the usual allowance. So a route that skips that step gets less, never more.
+//! pools of its tenant, and gives it the usual, larger allowance. So a route that forgets to call `identify` only
+//! leaves its requests with the small allowance.
 //!
 //! Read `meter` for what is measured, `drive` and `turn` for where work runs, and `response` for the accounting of
 //! responses that outlast their request. Decision 80 in `docs/decisions/` gives the reasons.
@@ -59,7 +61,7 @@ pub(crate) const WAIT_MAX: Duration = Duration::from_secs(10);
 const CHECK_TENANT_EVERY: Duration = Duration::from_secs(1);
 /// The largest body of a request with a small allowance.
 const SMALL_BODY_BYTES: usize = 256 << 10;
-/// Larger headers count against the pool of bodies.
+/// Larger headers count against the pool that limits the memory of request bodies.
 const SMALL_HEADER_BYTES: usize = 16 << 10;
 
 /// The facts about the process that the gate needs: its memory, and functions of its allocator.
@@ -70,7 +72,8 @@ pub struct Resources {
     /// The memory that the operator has given the replica.
     pub configured_memory_bytes: Option<u64>,
     pub thread_memory: ThreadMemory,
-    /// Lets the current worker reuse the memory that large requests have freed on any CPU.
+    /// Switches the current worker to an arena of the allocator in which it can reuse the memory that large requests
+    /// have freed on any CPU.
     pub use_shared_arena: fn(),
     /// The most CPU time of one request.
     pub cpu_time_max: Duration,
@@ -148,8 +151,8 @@ pub(crate) struct Arrival(Arc<Allowance>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TenantState {
     Active,
-    /// Only the tenant's nodes are still authenticated. Their Pods go on running, but their requests keep the small
-    /// allowance.
+    /// Of the tenant's credentials, only those of its nodes are still accepted. The Pods on these nodes go on running,
+    /// but the nodes' requests keep the small allowance.
     Disabled,
 }
 
@@ -163,7 +166,8 @@ impl Gate {
         let own_mib = resources.configured_memory_bytes.map_or_else(|| host_mib.min(USUAL_MEMORY_MIB), to_mib);
         let scale = |size: Size| size.scale(own_mib.max(USUAL_MEMORY_MIB / 2), USUAL_MEMORY_MIB);
 
-        // The workers of one tenant leave half of the cores to the threads that serve connections.
+        // Limit the workers that one tenant can use to half of the cores. The other half is left to the threads that
+        // serve connections.
         let common = std::thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2) - 1;
         let workers = Size { total: WORKERS.size.total + common, common, ..WORKERS.size };
 
@@ -222,7 +226,7 @@ impl Gate {
         }
     }
 
-    /// Whether so little memory is in use that a request may keep some only to save time.
+    /// Whether so little memory is in use that a request may keep optional data in memory to save time.
     pub(crate) fn has_spare_memory(&self) -> bool {
         self.memory.measure().used + self.responses.measure().used < self.memory.spec().size.share
     }
@@ -272,8 +276,9 @@ impl Arrival {
     }
 }
 
-/// Completes with a refusal when the tenant of a request that has changed nothing is disabled meanwhile. The future has
-/// no timer, and checks only when the request wakes up: a request that makes no progress ends by itself.
+/// Completes with a refusal if the request's tenant is disabled while the request runs, unless the request has already
+/// begun a write. The future has no timer, and checks only when the request wakes up. That is enough, because a request
+/// that makes no progress ends by itself.
 fn notice_disabling(allowance: &Allowance, is_disabled: impl Fn(&str) -> bool) -> impl Future<Output = Problem> {
     let mut checked = Instant::now();
     poll_fn(move |_| {
@@ -335,8 +340,8 @@ pub fn mark_long_lived() {
     }
 }
 
-/// Notes that the current request may take effect without a transaction of its own, so that a later refusal does not
-/// claim that nothing has happened.
+/// Notes that the current request may take effect without a transaction of its own. If the request exceeds its
+/// allowance later, the error then does not tell the client that nothing has happened.
 pub fn note_effect() {
     if let Some(allowance) = Allowance::current() {
         allowance.usage.lock().effect = Effect::Applied;
@@ -349,8 +354,8 @@ pub async fn exempt<T>(work: impl Future<Output = T>) -> T {
     poll_fn(|context| allowance::exempt(|| work.as_mut().poll(context))).await
 }
 
-/// Waits for a lock that work inside `exempt` may hold for long. The wait is charged to the request, so that the gate
-/// notices the delay and moves the other requests of this thread to another thread.
+/// Waits for a lock that work inside `exempt` may hold for long. The request's allowance is checked repeatedly during
+/// the wait, so that the gate notices the delay and moves the other requests of this thread to another thread.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> Result<MutexGuard<'_, T>, Exceeded> {
     loop {
         match mutex.try_lock_for(Duration::from_millis(5)) {
@@ -374,7 +379,8 @@ pub(crate) fn has_room() -> bool {
 /// Waits until the tenant of the current request has room for more unread responses. A write waits before it is
 /// applied, because its response cannot be refused afterwards.
 ///
-/// Another request can take the room first. The timeout counts from `since`, so that repeated waits have one deadline.
+/// Another request can take the room first, so the caller may have to wait again. The timeout counts from `since`, so
+/// that repeated waits have one deadline.
 pub(crate) async fn wait_for_room(since: tokio::time::Instant) -> Result<Option<Claim>, Full> {
     match Allowance::current() {
         Some(allowance) => Box::pin(response::wait_for_room(allowance, since)).await.map(Some),
@@ -382,7 +388,8 @@ pub(crate) async fn wait_for_room(since: tokio::time::Instant) -> Result<Option<
     }
 }
 
-/// Counts a response that the current request sends on a connection of another protocol.
+/// Counts the unread bytes of a response against the tenant of the current request. This is for a response that is sent
+/// on an upgraded connection, such as a WebSocket, and not as the HTTP body.
 pub(crate) fn count_response(response: Response<Body>) -> Result<Response<Body>, Full> {
     match Allowance::current() {
         Some(allowance) => response::count(&allowance, response),

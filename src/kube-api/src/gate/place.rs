@@ -65,8 +65,8 @@ impl Place {
     }
 }
 
-/// Waits while the tenant's other requests hold much memory. If a burst of large requests all began at once, they would
-/// exhaust the tenant's memory together and be refused.
+/// Delays a request while the other requests of its tenant hold much memory. If a burst of large requests all began at
+/// once, they would exhaust the tenant's memory together and be refused.
 async fn wait_for_memory(allowance: &Allowance) {
     let holder = allowance.holder();
     let memory = &allowance.gate.memory;

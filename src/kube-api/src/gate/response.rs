@@ -31,11 +31,11 @@ const SHORT_BYTES: usize = 4 << 10;
 /// The room that a stream needs for its next chunk. It is more than a page of a list, so that streams leave some room
 /// to other requests.
 const ROOM_BYTES: usize = 4 << 20;
-/// A paused stream notices neither its timeout nor the revocation of its credential, so it ends after this many waits
-/// of [`WAIT_MAX`].
+/// A paused stream ends after this many waits of [`WAIT_MAX`]. It must not pause for ever, because while it is paused
+/// it notices neither its timeout nor the revocation of its credential.
 const WAITS_MAX: u32 = 6;
-/// This much of the memory that a request keeps is not counted: the allocator's counters cannot tell so little apart
-/// from what the request has left in caches.
+/// This much of the memory that a request keeps for its response is not counted. The allocator's counters also include
+/// what the request has added to shared caches, so they are too imprecise for smaller amounts.
 const KEPT_BYTES_MIN: usize = 64 << 10;
 
 /// What a request is about to add to the unread responses.
@@ -97,7 +97,8 @@ pub(super) fn count(request: &Allowance, response: Response<Body>) -> Result<Res
     Ok(Response::from_parts(parts, body))
 }
 
-/// Lets the memory of a request count until its response ends.
+/// Counts the memory that a request still has allocated against its tenant until the response ends. This is for
+/// responses such as watches, which keep that memory.
 fn keep_memory(request: &Allowance) -> Result<(), Full> {
     let mut usage = request.usage.lock();
     let bytes = std::mem::take(&mut usage.bytes).saturating_sub(KEPT_BYTES_MIN);

@@ -1,8 +1,8 @@
 //! [`Turn`]: the right of a step, which is one poll of a request's future, to use its thread.
 //!
-//! Long work runs on *worker* threads, of which only a limited number may run at once. It takes turns even though it is
-//! not asynchronous: its thread sleeps while another thread has the turn. A *claim* is a slot taken from such a limited
-//! number.
+//! Long work runs on *worker* threads, of which only a limited number may run at once. Long work takes turns even
+//! though it is not asynchronous: its thread sleeps while another thread has the turn. A *claim* is one slot of a
+//! limited number, such as the number of running workers.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use super::Gate;
 
 /// Paused work goes on after this time even without a turn, because it may hold a lock that the running work waits for.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long to block so that another thread takes over this thread's tasks. Tokio gives them back if no thread has
-/// taken them.
+/// How long to block in `block_in_place`, so that another thread has time to take over this thread's tasks. If the call
+/// returns before that, Tokio gives the tasks back to this thread.
 const HANDOVER: Duration = Duration::from_micros(500);
 
 /// The kinds of threads that a step can run on.

@@ -1,5 +1,6 @@
 //! [`UnreadChunks`]: tracks the parts of responses that are still buffered in connections. Only closing a connection
-//! frees them, so a client that has stopped reading is disconnected when other requests lack room.
+//! frees them, so a client that has stopped reading is disconnected when other requests lack memory for their
+//! responses.
 //!
 //! The memory for unread responses is a `Pool` in which each tenant has a guaranteed *share*. A *claim* is an amount
 //! taken from the pool, and its *holder* is the tenant that it counts against.
@@ -30,14 +31,14 @@ type Buffer = (Holder, usize, usize);
 pub(super) struct UnreadChunks {
     chunks: BTreeMap<Due, (Holder, Disconnect)>,
     count: u64,
-    /// The claim for each buffer, and the number of connections that share it. A watch event is in memory once for all
-    /// its watchers.
+    /// The claim for each buffer, and the number of connections that share the buffer. For example, a watch event is in
+    /// memory once for all its watchers, and is counted once.
     buffers: BTreeMap<Buffer, (Claim, usize)>,
 }
 
 impl UnreadChunks {
-    /// Wraps `bytes`, so that they count in `claim`, which starts empty, until the connection has dropped the last of
-    /// them.
+    /// Wraps `bytes`, so that they count against the pool until the connection has dropped the last of them. `claim`
+    /// must be empty, and is grown to their length.
     pub(super) fn follow(all: &Arc<Mutex<Self>>, bytes: Bytes, claim: Claim, connection: Option<Disconnect>) -> Bytes {
         let time = READ_TIMEOUT + Duration::from_secs(bytes.len() as u64 / BYTES_PER_SECOND);
 

@@ -1,5 +1,5 @@
-//! [`RequestMetrics`]: counts and times the requests of both APIs. Also logs the end of each request, and where a slow
-//! request has spent its time.
+//! [`RequestMetrics`]: counts and times the requests of the Kubernetes API and the Quilt API. Also logs the end of each
+//! request, and where a slow request has spent its time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub(crate) struct RequestMetrics {
     read_only: Gauge,
     long_running: Family<LabelPairs, Gauge>,
     slow: Counter,
-    /// Totals of requests, errors and latency for the charts of the console.
+    /// Totals of requests, errors and latency for the charts of the web console.
     pub(crate) traffic: Mutex<Traffic>,
     /// The start of the current second, and the slow requests since.
     logged: Mutex<Option<(Instant, u32)>>,
@@ -237,7 +237,8 @@ impl MeasuredRequest {
         let labels = *self.labels.lock();
         if labels.is_long_running() && labels.routes.is_none() {
             self.open = Some(GaugeGuard::count_in(self.metrics.long_running.get_or_create_owned(&labels.pairs())));
-            // Drop the URI and the audit id, which would keep alive the connection's buffer into which they were read.
+            // Drop the URI and the audit id. They point into the connection's read buffer, and would keep that buffer
+            // allocated for as long as the stream lasts.
             self.uri = Uri::default();
             self.audit_id = None;
         }
@@ -295,8 +296,8 @@ impl Drop for MeasuredRequest {
 
         let is_observer =
             ["/api/admin/", "/api/console/", "/readyz"].iter().any(|path| self.uri.path().starts_with(path));
-        // Leave the heartbeats of agents out of the console's charts. They are held back on purpose, to be processed in
-        // batches, which would look like a spike of latency every ten seconds.
+        // Leave the heartbeats of agents out of the console's charts. The replica delays heartbeats on purpose, to
+        // process them in batches, and that delay would look like a spike of latency every ten seconds.
         let is_heartbeat = labels.routes.is_some() && self.uri.path().ends_with("/heartbeat");
         if !is_observer && !is_heartbeat && !labels.is_long_running() {
             metrics.add_traffic(self.code, took);

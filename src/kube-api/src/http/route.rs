@@ -1,5 +1,5 @@
 //! Parses the paths of the Kubernetes API, at the root and under `/clusters/{id}`. Parsing does not check whether a
-//! resource exists: the table of kinds decides that later.
+//! resource exists: the handler does that later.
 
 use std::borrow::Cow;
 
@@ -105,8 +105,8 @@ type BuildTarget = fn(&[&str]) -> Result<Target, RouteError>;
 
 /// All paths in a cluster, the most frequent first. `{name}` is any segment, and `{name...}` is one or more.
 ///
-/// `cluster-tests/neighbours/paths.txt` is generated from this table, and the test of noisy neighbours needs a case for
-/// each path.
+/// `cluster-tests/neighbours/paths.txt` is generated from this table. The test that no tenant can slow down other
+/// tenants needs a case for each path in that file.
 const PATHS: &[(&[&str], BuildTarget)] = &[
     (&["api", "{version}", "{resource...}"], |path| parse_resource("", path[1], &path[2..])),
     (&["apis", "{group}", "{version}", "{resource...}"], |path| parse_resource(path[1], path[2], &path[3..])),
@@ -327,8 +327,8 @@ mod tests {
         assert!(matches!(target("/api/v1/pods/%ff"), Err(RouteError::Encoding(_))));
     }
 
-    /// Each pattern in `PATHS` is parsed as a path, which is the shortest path that matches it. This shows that no
-    /// entry of the table reads a segment that may be missing.
+    /// Parses the text of each pattern in `PATHS` as a path. That text is the shortest path that matches the pattern,
+    /// so this shows that no entry of the table reads a segment that may be missing.
     #[test]
     fn the_list_has_every_path() {
         let mut list = String::new();

@@ -34,9 +34,9 @@ fn read_bundle(authorities: &[Vec<u8>]) -> Result<CaBundle, String> {
     Ok(CaBundle { own, signed })
 }
 
-/// A CA bundle, which accepts the server certificates that it has signed. Like Go, and unlike rustls, it also accepts a
-/// certificate that is itself in the bundle, whoever has signed it, and a server certificate that is marked as a CA, as
-/// `openssl req -x509` makes them.
+/// A CA bundle, which accepts the server certificates that it has signed. Like Go, and unlike rustls, it accepts two
+/// more kinds of server certificate. One is a certificate that is itself in the bundle, whoever has signed it. The
+/// other is a certificate that is marked as a CA, as `openssl req -x509` does by default.
 #[derive(Debug)]
 struct CaBundle {
     /// The certificates in the bundle.
@@ -60,7 +60,7 @@ impl CaBundle {
             })
         };
 
-        // ring verifies SHA-1, which neither Go nor rustls accept.
+        // Refuse SHA-1 signatures explicitly: `ring` would verify them, but neither Go nor rustls accepts them.
         let is_sha1 = [OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&server.signature_algorithm.algorithm);
         let is_own = self.own.iter().any(|own| own[..] == der[..]);
         is_usable(&server, now) && (is_own || server.is_ca() && !is_sha1 && self.own.iter().any(has_signed))

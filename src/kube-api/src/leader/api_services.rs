@@ -1,6 +1,6 @@
 //! The leader's loop for APIServices, which register aggregated APIs. It probes their servers, keeps their condition
-//! `Available` up to date, and stores what the servers serve. So discovery waits for no server, and is the same on all
-//! replicas.
+//! `Available` up to date, and stores the list of resources that each server offers. So a discovery request waits for
+//! no server, and gets the same response on all replicas.
 //!
 //! Each cluster with such an APIService has a task of its own, so that its servers delay no other cluster.
 
@@ -47,8 +47,8 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     let lead = |_| async move {
         let mut rounds = Rounds::default();
         loop {
-            // Sleep before the first check too: it reads every cluster, and would compete with the requests that have
-            // waited for a leader.
+            // Sleep before the first check too. That check reads every cluster, and would compete with the requests
+            // that have queued up during the election.
             sleep(CHECK_INTERVAL).await;
             if let Err(cause) = Box::pin(run_round(&mut rounds, writer)).await {
                 tracing::debug!(%cause, "reading the clusters failed and is retried");
@@ -58,8 +58,8 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     writer.store.replica.while_leading(stop, lead).await;
 }
 
-/// The revisions at which a cluster's ConfigMap for extension servers and its APIServices were last checked, and the
-/// task that probes the APIServices.
+/// The state of one cluster: the revisions at which its ConfigMap `extension-apiserver-authentication` and its
+/// APIServices were last checked, and the task that probes the APIServices.
 #[derive(Default)]
 struct ClusterState {
     config_map: Option<Revision>,
@@ -145,7 +145,7 @@ impl ClusterState {
             let Some((key, revision)) = unused.into_iter().next() else { return Ok(WritePlan::Unchanged(())) };
             Ok(WritePlan::commit(vec![Compare::at(&key, revision)], vec![Op::delete(&key)], ()))
         };
-        // Each check deletes one record, so the cluster counts as checked only when none is left.
+        // Each check deletes only one stale probe result, so the cluster counts as checked only when none is left.
         let has_deleted = commit(writer, view, plan).await?;
         if !has_deleted {
             self.services = Some(view.revision());

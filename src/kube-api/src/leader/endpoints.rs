@@ -33,7 +33,8 @@ use crate::write::{Attempts, ObjectWrite, Writer, create, update};
 const LEASE: Duration = Duration::from_secs(10);
 /// The time between two checks. The records and the state of the replicas are local, so checking often costs little.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How often the objects are compared although no address has changed, since a user may have changed them.
+/// How often the Endpoints and EndpointSlices are checked although no address has changed, since a user may have edited
+/// them.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a stopping replica tries to remove its record. Otherwise the leader removes it after [`LEASE`].
@@ -140,8 +141,9 @@ impl ClusterCheck for Published {
     }
 }
 
-/// Returns the record names of all members that responded within [`LEASE`]. A member counts as silent for `led_for` at
-/// most: before this replica led, members responded to another leader.
+/// Returns the ids of all members that responded within [`LEASE`], as text, which is how their records are named.
+/// `led_for` is how long this replica has been the leader. A member counts as silent for that long at most, because
+/// before then it responded to another leader.
 fn find_responsive(contacts: impl Iterator<Item = (ReplicaId, Option<u64>)>, led_for: Duration) -> BTreeSet<String> {
     let silent = |last_contact_ms: Option<u64>| last_contact_ms.map_or(led_for, Duration::from_millis).min(led_for);
     contacts.filter(|(_, contact)| silent(*contact) < LEASE).map(|(id, _)| id.0.to_string()).collect()

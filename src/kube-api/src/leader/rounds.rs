@@ -1,5 +1,5 @@
-//! [`Rounds`]: runs a check of the leader on all clusters again and again, so that no tenant waits for another. A
-//! *round* visits each tenant once.
+//! [`Rounds`]: lets a background loop of the leader check all clusters again and again, in such a way that no tenant
+//! waits for another. A *round* visits each tenant once, and checks that tenant's clusters.
 //!
 //! How long a tenant's check takes depends on the tenant's objects and webhooks. So a check that takes long continues
 //! in a task of its own, and rounds skip that tenant until the check has ended.
@@ -97,7 +97,8 @@ impl<C: ClusterCheck> Rounds<C> {
     }
 }
 
-/// Lets a loop over all clusters share its thread with requests. After an election, the loop has work in each cluster.
+/// Pauses a loop over all clusters regularly, so that requests can run on its thread. This matters most after an
+/// election, when the loop has work in each cluster.
 struct Pace(Instant);
 
 impl Pace {

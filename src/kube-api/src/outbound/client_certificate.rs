@@ -26,8 +26,9 @@ pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn Resolv
     let (Some(own), Some(ca)) = (own, authorities.map(|both| both.serving)) else { return Ok(Arc::clone(serving)) };
     let (_, own) = parse_x509_certificate(own.end_entity_cert()?)?;
 
-    // In its PEM, the CA is followed by the CAs that it has replaced, and by the cross-signed certificates that lead to
-    // them.
+    // The PEM of the CA also contains the earlier CAs that it has replaced, and cross-signed certificates that link it
+    // to them. Check whether any of these has signed the serving certificate, and put the cross-signed ones into the
+    // chain.
     let mut chain = Vec::new();
     let mut is_issuer = false;
     for certificate in CertificateDer::pem_slice_iter(ca.certificate.as_bytes()) {
@@ -48,8 +49,8 @@ pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn Resolv
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
-    // The validity is that of the serving certificate, so that a node with a wrong clock that accepts one accepts the
-    // other too. Such a long validity is safe, since the private key is dropped with the connection.
+    // Copy the validity of the serving certificate. So if a node with a wrong clock accepts the serving certificate, it
+    // accepts this certificate too. Such a long validity is safe, since the private key is dropped with the connection.
     params.not_before = own.validity().not_before.to_datetime();
     params.not_after = own.validity().not_after.to_datetime();
 

@@ -112,8 +112,8 @@ pub(crate) struct Destination<'a> {
     pub tls: Option<&'a Tls>,
 }
 
-/// Whether a request may arrive twice. Only then is an idle connection used, since a server can close it just when it
-/// is used again.
+/// Whether a request may arrive twice. Only such a request is sent on an idle connection: the server may close that
+/// connection just as the request is sent, and the request is then sent again on a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
     Repeatable,

@@ -1,6 +1,6 @@
 //! [`KubeletEndpoint`]: connects to the kubelet-compatible endpoint of a node, over mutual TLS. The node's certificate
-//! has to be the one whose hash the Node object announces, as agents do, or one that the cluster has issued to the
-//! kubelet of that node.
+//! is accepted in two cases: the Node object has its hash, which is what agents use, or the cluster has issued it to
+//! the kubelet of that node.
 //!
 //! Tenants can write the Nodes of their clusters, and so register any address as a node. There are three defences:
 //! - The control plane connects only to addresses that other hosts can have, unless it runs on a single host itself.
@@ -58,7 +58,7 @@ pub(crate) struct KubeletEndpoint {
     is_kubelet: bool,
     /// Whether a tenant can have written the address. Errors then do not reveal what is at that address.
     is_tenant_node: bool,
-    /// Whether the node is connected to only if `--node-allow` is given.
+    /// Whether connections to this node are refused unless the operator has set `--node-allow`.
     needs_networks: bool,
 }
 
@@ -123,7 +123,7 @@ impl KubeletEndpoint {
         matches!(*self.certificate, AcceptedLeaf::Node { sha256: Some(_), .. })
     }
 
-    /// Returns the error for a response of the node that is no fault of the client.
+    /// Returns the error for the client when the node has answered with an error that the client has not caused.
     pub(crate) fn refusal(&self, status: StatusCode, text: &str) -> Problem {
         unreachable(self.explain(status, text))
     }

@@ -1,7 +1,8 @@
 //! [`Route`]: finds the ways from a replica to a Service, a Pod or a host.
 //!
-//! Tenants can write every object that is read here. So a Pod of an agent is reached through that agent, by its uid, and
-//! an address only counts if the operator has allowed its network.
+//! Tenants can write every object that is read here, so an address in such an object is not trusted. A Pod on an
+//! agent's node is reached through that agent, by the Pod's uid. An address is dialed directly only if the operator has
+//! allowed its network.
 
 use std::error::Error;
 use std::fmt;
@@ -43,7 +44,7 @@ pub(super) enum Route {
     Agent { node: Box<KubeletEndpoint>, pod: String, port: u16 },
     /// An address in a network that the operator has allowed.
     Address(SocketAddr),
-    /// An allowed address of a Pod whose agent is tried first.
+    /// The address of a Pod in an allowed network. It is tried only after the route through the Pod's agent.
     Fallback(SocketAddr),
     /// A host that the operator has allowed.
     Host(String, u16),

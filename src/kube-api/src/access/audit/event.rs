@@ -338,7 +338,7 @@ impl Event {
             return true;
         }
 
-        // These refusals quote no more than the name of the object.
+        // The messages of these refusals quote no more than the name of the object, so they are safe to record.
         let is_plain = code == 401
             || matches!(reason, Some("NotFound" | "AlreadyExists"))
             || self.annotations.get(DECISION).is_some_and(|decision| decision == FORBID);

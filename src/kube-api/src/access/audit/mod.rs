@@ -1,5 +1,5 @@
-//! The audit log of both APIs: who sent which request, from where, and with which outcome. This module decides what to
-//! record and hides secrets; the server writes the events to a file.
+//! The audit log of the Kubernetes API and the Quilt API: who sent which request, from where, and with which outcome.
+//! This module decides what to record and hides secrets; the server writes the events to a file.
 //!
 //! Requests only put their event into a bounded queue. What happens while events cannot be written is the operator's
 //! choice: [`Mode`].

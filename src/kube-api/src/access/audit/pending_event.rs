@@ -99,7 +99,7 @@ impl PendingEvent {
         let audit_event = Self(Some(Arc::new(entry)));
         request.extensions_mut().insert(audit_event.clone());
 
-        // The operator's routes do not record an identity themselves, so their sender is authenticated here.
+        // The handlers under `/api/admin/` do not record an identity themselves, so their sender is authenticated here.
         if request.uri().path().starts_with("/api/admin/")
             && let Ok(Some(operator)) = PresentedKeys::for_admin(request.headers(), replica.cluster_time_ms())
                 .authenticate(&replica.own_view(), |principal| matches!(principal, Principal::Admin(_)))
@@ -176,8 +176,8 @@ impl PendingEvent {
         }
     }
 
-    /// Adds an annotation of a webhook or an admission policy. It replaces no other, so that a tenant cannot forge the
-    /// replica's own annotations.
+    /// Adds an annotation of a webhook or an admission policy. An existing annotation with the same key is not
+    /// replaced, so that a tenant cannot forge the replica's own annotations.
     pub fn annotate_once(&self, key: String, value: String) {
         if let Some(entry) = &self.0 {
             let annotations = &mut entry.found.lock().annotations;

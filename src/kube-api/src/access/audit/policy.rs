@@ -298,8 +298,8 @@ rules:
         Some(ObjectReference { group, version: "v1".into(), resource, subresource, namespace, name })
     }
 
-    /// The first rule that matches decides, and without one nothing is recorded. An object is written as
-    /// `group resource subresource namespace name`, with `-` for nothing.
+    /// The first rule that matches decides, and if no rule matches, nothing is recorded. An object is written as `group
+    /// resource subresource namespace name`, with `-` for an empty part.
     #[test]
     fn rules_match_as_upstream() {
         let policy = Policy::parse(POLICY.as_bytes()).expect("valid");

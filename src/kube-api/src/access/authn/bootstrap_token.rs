@@ -150,7 +150,7 @@ impl BootstrapToken {
         Ok(Some(Authenticated { principal: Principal::User(Box::new(identity)), compares }))
     }
 
-    /// Returns the groups of the token, if its stored `secret` permits a login with it.
+    /// Returns the groups of the token, if `secret`, the Secret in which the token is stored, permits a login with it.
     fn groups(&self, secret: &Value) -> Option<Vec<String>> {
         let token = StoredToken::read(&self.id, secret)?;
         if Digest::from_plain(&token.secret) != self.secret || !token.authenticates || token.has_expired(self.now) {

@@ -23,8 +23,8 @@ use crate::store::tenant_range;
 pub(crate) const ANNOTATION: [&str; 3] = ["metadata", "annotations", "quilt.sh/bound"];
 /// A certificate has its bound in its last URI, after this prefix.
 const URN: &str = "urn:quilt:bound:";
-/// The longest chain of short-lived keys in which each has created the next. Each request with the last key reads all
-/// of them.
+/// The longest chain of short-lived keys in which each key has created the next. It is limited because each request
+/// with the last key reads the records of all keys in the chain.
 pub const GENERATIONS_MAX: usize = 8;
 
 /// Whether the expiry in Unix seconds has passed at wall time `now_secs`. The expiry is rounded down, so the credential
@@ -48,12 +48,12 @@ pub struct Bound {
     /// The expiry in Unix seconds.
     pub expires_at: u64,
     pub expires_at_cluster_ms: u64,
-    /// The tenant's token epoch when the tenant token was issued from which the credential is derived. The epoch is a
-    /// counter in the tenant's record, and raising it revokes the credential.
+    /// Set if the credential is derived from a tenant token: the tenant's *token epoch* at the time when that token was
+    /// issued. The epoch is a counter in the tenant's record, and raising it revokes the credential.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_epoch: Option<u64>,
-    /// The digests of the API keys and admin keys from which the credential is derived. Each of these keys has to
-    /// exist.
+    /// The digests of the API keys and admin keys from which the credential is derived. Deleting any of these keys
+    /// revokes the credential.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
 }

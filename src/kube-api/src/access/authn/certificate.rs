@@ -1,8 +1,8 @@
 //! [`ClientCertificate`]: authenticates a user of the Kubernetes API by a TLS client certificate.
 //!
 //! The handshake only proves that the client has the private key. Whether the certificate is valid is decided on a view
-//! of the state, like every other credential. So when an authority is deleted, its certificates are refused from the
-//! next request on.
+//! of the replicated state, as for every other credential. So when a certificate authority is deleted, its certificates
+//! are refused from the next request on.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -35,7 +35,8 @@ pub struct ClientCertificate {
     /// Set if a short-lived credential has approved this certificate. The certificate then expires and is revoked with
     /// that credential.
     bound: Option<Arc<Bound>>,
-    /// The certificate of the authority whose signature was verified. Later requests need not verify it again.
+    /// The certificate of the authority that has signed this certificate, once the signature is verified. Later
+    /// requests then need not verify the signature again.
     verified_by: OnceLock<CertificateDer<'static>>,
 }
 
@@ -74,8 +75,8 @@ impl ClientCertificate {
             return None;
         }
 
-        // The signer encodes `bound` as an alternative name, after the names that the client has requested. So only the
-        // last name counts.
+        // When the control plane issues a certificate, it encodes `bound` as an alternative name, after the names that
+        // the client has requested. So only the last name is read.
         let bound = match parsed.subject_alternative_name().ok()?.and_then(|names| names.value.general_names.last()) {
             Some(GeneralName::URI(uri)) => Bound::from_uri(uri),
             _ => None,

@@ -21,14 +21,14 @@ use crate::store::{TENANT_RANGE_GROUP, put_expiring_record, read_oldest_first, t
 
 pub(super) const CONSOLE_TOKENS: &str = "consoletokens";
 const TTL_SECS: u64 = 8 * 3_600;
-/// The most tokens of one parent. A login beyond this number ends the oldest token.
+/// The most tokens of one parent. A login beyond this number deletes the parent's oldest token.
 const TOKENS_PER_PARENT_MAX: usize = 64;
-/// The most tokens of one group. A login beyond this number ends the oldest token.
+/// The most tokens of one group. A login beyond this number deletes the group's oldest token.
 const TOKENS_PER_GROUP_MAX: usize = 1_024;
 /// The most tokens that one transaction deletes.
 const DELETIONS_MAX: usize = 100;
-/// The text of a token ends with this many digits of the digest of its group. The records of a group's tokens are one
-/// range of keys, so that a login can count them.
+/// The text of a token ends with this many digits of the digest of its group. These digits are also in the storage key
+/// of the token's record, so the records of a group form one range of keys, and a login can count them.
 const GROUP_DIGITS: usize = 16;
 
 static ALL: LazyLock<KeyPrefix> = LazyLock::new(|| {

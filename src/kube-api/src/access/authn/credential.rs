@@ -1,7 +1,8 @@
 //! [`PresentedKeys`]: collects the credentials in a request, and tries each until one is valid. API keys and admin keys
 //! are looked up here by their digest; tokens and certificates have modules of their own.
 //!
-//! An invalid credential is `None`, whatever is wrong with it, so that a client cannot learn which keys exist.
+//! Authenticating an invalid credential returns `None`, whatever is wrong with it, so that a client cannot learn which
+//! keys exist.
 //!
 //! *Cluster time* is the clock of the replicated state, which all replicas share.
 
@@ -133,7 +134,7 @@ impl PresentedKeys {
         self
     }
 
-    /// Adds a bootstrap token, which only the addressed cluster knows.
+    /// Adds a bootstrap token, which is looked up only in the cluster that the request addresses.
     #[must_use]
     pub(crate) fn or_bootstrap_token(mut self, token: Option<BootstrapToken>) -> Self {
         if let Some(token) = token {
@@ -165,8 +166,8 @@ impl PresentedKeys {
         self.candidates.is_empty()
     }
 
-    /// Returns the kind of the credential, for metrics. The text of a bootstrap token is also tried as a key, so such a
-    /// token is the last candidate in the list.
+    /// Returns the kind of the credential, for metrics. The first candidate decides, except for a bootstrap token: its
+    /// text is first tried as a key, so it is recognized by the last candidate.
     pub fn method(&self) -> Method {
         match (self.candidates.first(), self.candidates.last()) {
             (_, Some(Candidate::Bootstrap(_))) => Method::BootstrapToken,

@@ -1,7 +1,7 @@
 //! Writes and reads the subject names of X.509 certificates and signing requests, in DER and PEM.
 //!
 //! Kubernetes takes each organization in a name as a group of the user. `rcgen` cannot write a name with several
-//! organizations, so the name is replaced afterwards, and the result is signed again.
+//! organizations. So this module replaces the name in the output of `rcgen`, and signs the result again.
 
 use rcgen::{CertificateParams, Error, KeyPair, SigningKey};
 use x509_parser::asn1_rs::Tag;

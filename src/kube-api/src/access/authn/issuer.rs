@@ -286,7 +286,7 @@ mod tests {
     }
 
     /// If two first keys are made at once, only one is stored. The key can be replaced: tokens of the old key are valid
-    /// until its record is deleted. No record has a private key in plain text, and another root key decrypts none.
+    /// until its record is deleted. No record has a private key in plain text, and a wrong root key cannot decrypt it.
     #[tokio::test]
     async fn keys_are_made_once_and_can_be_replaced() {
         let replica = Replica::memory(ReplicaId(1)).await;

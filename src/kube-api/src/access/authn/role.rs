@@ -93,8 +93,8 @@ pub enum KeyKind {
     Admin,
     /// An admin key with the role `view` or an expiry.
     LimitedAdmin,
-    /// A revoked key of the kind `Admin`. Its record is not deleted, because a replica that finds no record for the
-    /// admin key in its file `bootstrap.json` stores that key again.
+    /// A revoked key of the kind `Admin`. Its record is not deleted, because the key may be the initial admin key from
+    /// a replica's file `bootstrap.json`. A replica that finds no record for that key stores it again.
     Revoked,
     /// Grants everything of its tenant, and never expires.
     Tenant,
@@ -125,7 +125,7 @@ impl KeyRecord {
     }
 
     /// Whether the credential that has created the key was revoked. The keys of a disabled tenant do not count as
-    /// revoked, since they may become valid again.
+    /// revoked, since they become valid again if the tenant is enabled.
     ///
     /// # Errors
     /// When `view` cannot be read.

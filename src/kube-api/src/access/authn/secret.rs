@@ -1,7 +1,7 @@
 //! [`Secret`]: generates the text of a new key or token. [`Digest`] is the only form in which such a text is stored.
 //!
 //! Every secret is a prefix that names its kind, followed by 256 random bits. Only the SHA-256 of the whole text is
-//! stored. Looking up a secret by its hash also avoids a comparison whose duration could leak it.
+//! stored. Looking up a secret by its hash also avoids a comparison whose duration could leak the secret.
 
 use std::fmt;
 
@@ -57,7 +57,7 @@ impl SecretKind {
     }
 }
 
-/// A secret in plain text. Only the response that creates it contains it.
+/// A secret in plain text. It is shown only once, in the response to the request that creates it.
 #[derive(Clone)]
 pub struct Secret(String);
 

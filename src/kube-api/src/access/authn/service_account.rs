@@ -29,8 +29,8 @@ use crate::store::{self, Head, NODES, PODS, ResourceKind, SECRETS, SERVICE_ACCOU
 /// A token is accepted for this long after its expiry in cluster time, because a replica only estimates that time.
 const LEEWAY_MS: u64 = 5_000;
 
-/// The tokens whose signature was valid, by their text: a client sends the same token with each request. Everything
-/// that can change is still checked each time.
+/// A cache of the tokens whose signature was valid, by their text. It is useful because a client sends the same token
+/// with each request. Everything that can change is still checked each time.
 static SIGNED: LazyLock<Cache<Arc<str>, Arc<ParsedToken>>> = LazyLock::new(|| Cache::with_max_entries(1_024));
 
 /// A token in a request.
@@ -91,7 +91,7 @@ impl CachedAcceptance {
 #[derive(Clone, Debug)]
 pub(crate) struct ReviewedToken {
     pub(crate) authenticated: Authenticated,
-    /// Those of the audiences that the caller asked about for which the token was issued.
+    /// The audiences that are both in the token and in the caller's list.
     pub(crate) audiences: Vec<String>,
     bound: Option<Arc<Bound>>,
 }
@@ -135,7 +135,7 @@ impl ServiceAccountToken {
         &self.parsed.claims.cluster
     }
 
-    /// Checks the token for the API.
+    /// Checks the token as the credential of a request to the Kubernetes API.
     pub(super) fn authenticate(&self, view: &View, now_secs: u64) -> Result<Option<Authenticated>, ReadError> {
         let accepted = self.parsed.accepted.lock().clone();
         if let Some(accepted) = accepted

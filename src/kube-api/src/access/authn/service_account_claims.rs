@@ -24,7 +24,7 @@ const QUILT_CLAIM: &str = "quilt.sh";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reference {
     pub name: String,
-    /// The uid of the object. It is empty for a Pod's node that has no Node object.
+    /// The uid of the object. It is empty if this refers to a Pod's node, and that node has no Node object.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uid: String,
 }
@@ -62,7 +62,7 @@ struct QuiltClaim {
 pub(crate) struct Claims {
     pub cluster: String,
     pub issuer: String,
-    /// The claim `aud`. `None` for a token in a Secret, which is for the API.
+    /// The claim `aud`. `None` for a token in a Secret, whose audience is always the Kubernetes API.
     pub(crate) audiences: Option<Vec<String>>,
     pub id: String,
     pub binding: Binding,

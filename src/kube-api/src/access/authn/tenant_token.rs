@@ -40,7 +40,8 @@ struct Claims {
     token_epoch: u64,
     /// When the token expires, in cluster time.
     expires_at_cluster_ms: u64,
-    /// The digests of the short-lived admin keys whose revocation also revokes the token.
+    /// The digests of the short-lived admin keys from which the token is derived. Revoking any of them revokes the
+    /// token.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     keys: Vec<String>,
 }
@@ -55,7 +56,8 @@ pub struct NewTenantToken<'a> {
     /// The current wall time, in Unix milliseconds.
     pub wall_ms: u64,
     pub cluster_ms: u64,
-    /// The digests of the short-lived admin keys whose revocation also revokes the token.
+    /// The digests of the short-lived admin keys from which the token is derived. Revoking any of them revokes the
+    /// token.
     pub keys: &'a [String],
 }
 

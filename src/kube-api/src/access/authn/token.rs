@@ -1,4 +1,6 @@
-//! Join tokens and node tokens: the credentials of agents, looked up by digest among the records of their cluster.
+//! Join tokens and node tokens: the credentials of agents, looked up by digest among the records of their cluster. An
+//! agent registers its node with a *join token*, and authenticates its later requests with the *node token* that it
+//! then receives.
 //!
 //! A token is only looked up in the cluster that the path names, so a token of another cluster is unknown. An invalid
 //! token is `None`, whatever is wrong with it. An expiry is stored twice: in the replicated *cluster time*, and in wall
@@ -21,8 +23,8 @@ pub use quilt_values::well_known::INTERNAL_GROUP;
 
 pub const JOIN_TOKEN_HEADER: &str = "x-quilt-join-token";
 pub const NODE_TOKEN_HEADER: &str = "x-quilt-node-token";
-/// The header with the SHA-256 of `ca.crt`: in a heartbeat, of the file that the agent has, and in its response, of the
-/// current file.
+/// The header with the SHA-256 of `ca.crt`, the file with the CA certificates by which an agent verifies the control
+/// plane. In a heartbeat, it is the digest of the agent's copy. In the response, it is the digest of the current file.
 pub const CA_HEADER: &str = "x-quilt-ca-sha256";
 
 /// A valid join token.
@@ -66,8 +68,8 @@ pub(crate) const REPLICA_TOKENS: &str = "replicatokens";
 pub(crate) const LOGIN_TOKENS: &str = "logintokens";
 
 /// Whether a restore from a backup must leave out the record with this key. That applies to tokens that may have been
-/// used up since the backup, and to keys that sign tokens. Signed tokens may have been revoked since the backup, which
-/// the restored record of their tenant does not show.
+/// used up since the backup. It also applies to the keys that sign tenant tokens: such a token may have been revoked
+/// since the backup, and the restored record of its tenant would not show that.
 #[must_use]
 pub fn spent_by_restore(key: &Key) -> bool {
     let parts = key.parts();

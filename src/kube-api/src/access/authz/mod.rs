@@ -1,9 +1,9 @@
-//! Authorization. Operators, `system:masters` and a tenant's own keys may do everything in the clusters that they
-//! belong to. The rights of all other users follow from the Roles, ClusterRoles and bindings of the cluster, as in
-//! Kubernetes' RBAC.
+//! Authorization. Operators of the control plane, members of `system:masters` and a tenant's own API keys may do
+//! everything in the clusters for which their credential is valid. The rights of all other users follow from the Roles,
+//! ClusterRoles and bindings of the cluster, as in Kubernetes' RBAC.
 //!
-//! [`check`] decides on a view of the state. The [`Grant`] that it returns names the records that the decision depends
-//! on, so that a write fails if they have changed meanwhile.
+//! [`check`] decides on a view of the replicated state. The [`Grant`] that it returns names the records that the
+//! decision depends on, so that a write fails if those records have changed meanwhile.
 
 mod impersonation;
 pub(crate) mod kubelet_rights;
@@ -33,10 +33,10 @@ pub use rule::Rule;
 /// API group of roles and bindings.
 pub const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// The indexes on which authorization decides.
+/// The in-memory indexes that authorization reads.
 #[derive(Default)]
 pub struct Authorizer {
-    /// The roles of each cluster that has users who are limited by roles.
+    /// The roles and bindings of each cluster. A cluster is indexed only once a decision needs its roles.
     roles: Indexes<Roles>,
     pods_of_nodes: Indexes<NodePods>,
 }
@@ -55,14 +55,16 @@ pub struct Attributes {
     pub namespace: String,
     /// The name of the object. Empty for a collection.
     pub name: String,
-    /// The node whose objects are listed, watched or deleted, if the request selects them.
+    /// The value that the field selector of a list, watch or `deletecollection` requires for `spec.nodeName`. Empty if
+    /// there is none.
     pub node: String,
     /// The path of a request that is not for a resource. Empty for a resource.
     pub path: String,
 }
 
 impl Attributes {
-    /// Returns the permission that is needed to act as one of Kubernetes' controllers, which together have every right.
+    /// Returns the permission that is needed to act as one of Kubernetes' controllers. It is `escalate` on
+    /// ClusterRoles, because the controllers together have every right.
     pub(crate) fn escalation() -> Self {
         Self { verb: "escalate".into(), group: GROUP.into(), resource: "clusterroles".into(), ..Self::default() }
     }
@@ -157,7 +159,8 @@ pub(crate) fn is_unlimited(identity: &Identity, cluster: &Cluster) -> bool {
         || identity.scope.covers(cluster) && (is_tenant || identity.is_in(MASTERS))
 }
 
-/// Whether an admin key with the role `view` may do this. Bindings do not count, because tenants write them.
+/// Whether an admin key with the role `view` may perform the action in `attributes`. RBAC bindings are ignored, because
+/// tenants write them and must not be able to give more rights to an operator's key.
 fn may_view(attributes: &Attributes) -> bool {
     let Attributes { verb, group, resource, subresource, .. } = attributes;
     match (group.as_str(), resource.as_str()) {
@@ -172,8 +175,8 @@ fn may_view(attributes: &Attributes) -> bool {
     }
 }
 
-/// Returns the grant that allows `identity` to do this in `cluster`, or `None` if nothing does. The roles may be newer
-/// than `view`.
+/// Returns the grant that allows `identity` to perform the action in `attributes` in `cluster`, or `None` if nothing
+/// allows it. The roles come from an index that all requests share, so they may be newer than `view`.
 pub(crate) fn allows(
     authorizer: &Authorizer,
     view: &View,
@@ -201,7 +204,8 @@ pub(crate) fn allows(
     read_roles(authorizer, view, cluster, |roles| roles.grant(identity, attributes))
 }
 
-/// Whether `identity` may get or list any object of `cluster` at all. If not, a search for it can be skipped.
+/// Whether `identity` may get or list at least one kind of object in `cluster`. If not, the caller need not search the
+/// cluster's history of changes, because it could show none of the changed objects to `identity`.
 pub(crate) fn may_read_objects(
     authorizer: &Authorizer,
     view: &View,
@@ -272,8 +276,8 @@ pub(crate) fn read_roles<T>(
     read_index(&authorizer.roles, view, cluster, read)
 }
 
-/// Reads an index. `view` may include operations that are not committed yet. They are left out here, because all
-/// requests share the index and must only see committed state.
+/// Reads the index of `cluster`. `view` may include operations that are not committed yet. Those operations are left
+/// out here, because all requests share the index and must only see committed state.
 fn read_index<I: Index, T>(
     indexes: &Indexes<I>,
     view: &View,

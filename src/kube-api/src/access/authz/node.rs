@@ -97,7 +97,7 @@ const PERMISSIONS: [Permission; 29] = [
     on("events.k8s.io", "events", &["create", "patch", "update"], Reach::All),
 ];
 
-/// Whether the kubelet of `node` may do this, apart from roles.
+/// Whether the built-in rights let the kubelet of `node` perform the action in `attributes`. Roles are not considered.
 pub(crate) fn allows(
     authorizer: &Authorizer,
     view: &View,

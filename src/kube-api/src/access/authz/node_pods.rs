@@ -32,8 +32,8 @@ pub(crate) type References = BTreeSet<(Referred, String)>;
 pub(crate) struct NodePods {
     nodes: HashMap<Arc<str>, HashMap<Arc<Key>, SortedReferences>>,
     node_of: HashMap<Arc<Key>, Arc<str>>,
-    /// The references of the Pod that was indexed last. Pods of one owner mostly come together, and can share this
-    /// allocation.
+    /// The references of the Pod that was indexed last. Pods of the same ReplicaSet or Job are mostly indexed one after
+    /// another and have equal references, so they can share this allocation.
     recent: SortedReferences,
 }
 
@@ -123,7 +123,7 @@ pub(crate) fn references(pod: &Value) -> References {
         found.insert((Referred::PersistentVolumeClaim, claim));
     }
 
-    // Only this field of the status counts, because the kubelet itself writes the rest.
+    // Read only this field of the status. The kubelet itself writes the other fields, and could name any object there.
     for claim in field::items(pod, &CLAIM_STATUSES) {
         if let Some(name) = field::text(claim, &["resourceClaimName"]) {
             found.insert((Referred::ResourceClaim, name.to_owned()));

@@ -277,7 +277,7 @@ fn remove_from_subject(bindings: &mut HashMap<String, BTreeMap<Key, Arc<Binding>
 #[derive(Default)]
 struct SharedRules {
     known: HashSet<Arc<[Rule]>>,
-    /// The number of sets at which those that are no longer in use are dropped.
+    /// When `known` reaches this size, the sets that are no longer in use are dropped.
     cleaned_at: usize,
 }
 

@@ -100,7 +100,7 @@ impl Rule {
             && (self.names.is_empty() || has(&self.names, name))
     }
 
-    /// Whether this rule grants `part`, which is a single combination of another rule's lists.
+    /// Whether this rule grants `part`, which is one permission of another rule: one verb on one resource or URL.
     pub(crate) fn covers(&self, part: &Permission<'_>) -> bool {
         match *part {
             Permission::Url { verb, url } => {

@@ -85,7 +85,8 @@ impl RequestBudgets {
 
         let mut retries = 0;
         loop {
-            // The request that asked before may have got enough tokens for this one.
+            // Try again before asking the leader: the request that held `asking` before may have got enough tokens for
+            // this request too.
             match self.take(budget, limit) {
                 TokenOutcome::Served(balance) => return Ok(balance),
                 TokenOutcome::Refused(balance) => return Err(balance),
@@ -174,8 +175,8 @@ impl RequestBudgets {
         }
     }
 
-    /// Reports what was spent, so that the next leader knows it, and gives back tokens that other replicas need. Has to
-    /// be called every [`RENEW_EVERY`].
+    /// Reports the spent tokens to the leader, and gives back tokens that other replicas need. After an election, these
+    /// reports tell the new leader what was spent. Has to be called every [`RENEW_EVERY`].
     pub(super) async fn renew(&self) {
         let (reports, is_counting) = self.collect_reports(Share::has_news);
         if !is_counting {
@@ -220,8 +221,8 @@ impl RequestBudgets {
 
         for shard in &self.shards {
             shard.lock().retain(|budget, entry| {
-                // Make no report for a budget while a request asks the leader for its tokens, because that request
-                // sends one.
+                // Make no report for a budget while a request asks the leader for tokens of that budget, because that
+                // request sends a report itself.
                 let is_asking = Arc::strong_count(&entry.asking) > 1;
                 if !is_asking && has_news(&entry.share, now_ms) {
                     reports.push(entry.share.report(budget, entry.window_ms, false));
@@ -239,7 +240,7 @@ impl RequestBudgets {
 /// Registers the service that answers reports while this replica is the leader.
 fn serve_ledger(replica: &Replica) {
     let own = replica.clone();
-    // The ledger begins anew with each leadership.
+    // The `Ledger` is the leader's account of all budgets. It starts empty each time this replica becomes the leader.
     let current: Arc<Mutex<Option<(LeaderId, Ledger)>>> = Arc::default();
     replica.serve_requests(move |BudgetRequest { process, reports }| {
         let leader = own.leadership().borrow().held();

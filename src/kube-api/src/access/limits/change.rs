@@ -37,7 +37,7 @@ impl From<ProposeError> for ChangeError {
 impl Refusal for ChangeError {}
 
 /// Changes the settings with `edit`, which may run several times, and applies them on this replica. The other replicas
-/// follow within a second.
+/// apply them within a second.
 ///
 /// # Errors
 /// See [`ChangeError`].

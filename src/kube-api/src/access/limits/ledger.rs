@@ -6,7 +6,7 @@
 //! four exceptions:
 //! - requests that were served without a leader;
 //! - tokens that are granted before all replicas have reported to a new leader;
-//! - requests that a former leader has served itself, if it is gone;
+//! - requests that a former leader has served itself, if that replica is gone and cannot report them to the new leader;
 //! - the tokens of a replica that is cut off, which count as unspent after a while.
 
 use std::collections::HashMap;
@@ -19,11 +19,11 @@ pub(super) const LEASE_MS: u64 = 5_000;
 const LOST_AFTER_MS: u64 = LEASE_MS + 1_000;
 /// How long a new leader grants only one token at a time, because not all replicas have reported to it yet.
 const LEARNING_MS: u64 = 1_000;
-/// A replica gets at most the remaining tokens divided by this number.
+/// One grant to a replica is at most the remaining tokens divided by this number.
 const BLOCK_DIVISOR: u32 = 8;
 /// Once less than the limit divided by this number is left, tokens are granted one at a time.
 const LOW_DIVISOR: u32 = 5;
-/// The most budgets that are kept. Further users are not limited.
+/// The most budgets that are kept. Beyond this number, users whose budget is not kept are not limited.
 const BUDGETS_MAX: usize = 500_000;
 /// How often ended windows are removed.
 const CLEAN_EVERY_MS: u64 = 10_000;
@@ -79,14 +79,14 @@ impl Ledger {
 
         let is_running = report.ends_ms > now_ms;
         if !is_running && !report.wants {
-            // The report comes too late for its window, and must not begin the next one.
+            // The report's window has ended, and it asks for no tokens. Do not begin a new window for it.
             return BudgetGrant { ends_ms: report.ends_ms, spent: report.spent, ..BudgetGrant::default() };
         }
 
         let window = self.windows.entry(report.budget.clone()).or_default();
         if window.ends_ms <= now_ms {
-            // Begin a window. If the replica reports one that was begun under an earlier leader, or without a leader,
-            // continue that window instead.
+            // Begin a window. If the replica reports a running window that was begun under an earlier leader, or
+            // without a leader, continue that window instead.
             window.ends_ms = if is_running { report.ends_ms.min(longest) } else { longest };
             for share in &mut window.shares {
                 share.spent = 0;

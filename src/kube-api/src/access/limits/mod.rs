@@ -53,9 +53,9 @@ use crate::gate::Gate;
 
 /// How often the stored settings are read.
 const READ_EVERY_MS: u64 = 500;
-/// A pool is a counter of a resource in use, normally with a limit. This pool only counts open watches and never
-/// refuses one, because the limit depends on the user. The watches of a tenant are limited by a separate pool, which
-/// counts its requests.
+/// A *pool* is a counter of a resource in use, normally with a limit. This pool only counts the open watches of each
+/// user. It never refuses a watch: the limit differs between users, so `permit` checks it. The watches of a tenant as a
+/// whole are limited elsewhere, by the pool that counts the tenant's open requests.
 const WATCHES: PoolSpec = PoolSpec {
     name: "watches",
     holds: "open watches, by user",
@@ -84,8 +84,8 @@ pub struct Limits {
 type ByClass = Family<[(&'static str, &'static str); 1], Counter>;
 
 impl Limits {
-    /// Creates the limits, and registers the service that runs on the leader. So it must be called only once per
-    /// replica.
+    /// Creates the limits. It must be called only once per replica, because it also registers the service that
+    /// distributes the budgets while this replica is the leader.
     pub fn new(replica: Replica, gate: Arc<Gate>) -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
         let seats = replica.pools().open(PoolSpec { size: SEATS.size.scale(cpus, 2), ..SEATS });
@@ -175,7 +175,8 @@ impl Limits {
     }
 }
 
-/// Reports to the leader what users have spent on this replica, until `stopped` completes.
+/// Regularly reports to the leader how much of their budgets users have spent on this replica, until `stopped`
+/// completes.
 pub async fn run(limits: Arc<Limits>, stopped: impl Future<Output = ()>) {
     tokio::pin!(stopped);
     while tokio::time::timeout(RENEW_EVERY, &mut stopped).await.is_err() {

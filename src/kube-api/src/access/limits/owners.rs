@@ -16,7 +16,8 @@ const MINUTE_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(super) struct ClusterOwners {
-    /// The tenant of each cluster. It never changes, and no cluster gets the id of another one.
+    /// The tenant of each cluster. An entry never becomes stale, because a cluster never changes its tenant and cluster
+    /// ids are not reused.
     tenants: Mutex<HashMap<String, Arc<str>>>,
     /// The limit of each tenant, cached until [`ClusterOwners::forget_limits`].
     limits: Mutex<HashMap<Arc<str>, Option<Limit>>>,

@@ -31,7 +31,7 @@ use crate::gate::{self, TenantState};
 use crate::http::problem::Problem;
 use crate::store::directory;
 
-/// The number of digits of a key's digest that distinguish the keys of a tenant.
+/// This many digits of an API key's digest are in the name of its budgets, so that each key of a tenant has its own.
 const KEY_DIGITS: usize = 16;
 /// The index of the name among the parts of a record's storage key, which are separated by zero bytes.
 const NAME_PART: usize = 4;
@@ -87,8 +87,8 @@ struct QueuePlace {
 }
 
 impl Limits {
-    /// Reports the sender of the current request to the gate, which limits memory and CPU time by tenant. A sender
-    /// without a tenant stays anonymous there.
+    /// Reports the sender of the current request to the gate, which limits memory and CPU time by tenant. The gate
+    /// keeps treating a sender without a tenant as anonymous.
     pub async fn identify(&self, identity: &Identity, cluster: &str, purpose: Purpose) -> Result<(), Problem> {
         let holder = match identity.kind {
             IdentityKind::Admin | IdentityKind::ControlPlane => Some(Holder::operators()),
@@ -98,8 +98,8 @@ impl Limits {
         Ok(gate::identify(&holder, TenantState::Active).await?)
     }
 
-    /// Reports to the gate that an agent of `cluster` sends the current request. The agent's token stays valid while
-    /// its tenant is disabled.
+    /// Reports to the gate that an agent of `cluster` sends the current request. The gate is also told whether the
+    /// tenant is disabled, because an agent's token stays valid in that case.
     pub async fn identify_agent(&self, cluster: &str, purpose: Purpose) -> Result<(), Problem> {
         let view = self.replica.own_view();
         let Some(tenant) = self.owners.find_tenant(cluster, || view.clone()) else { return Ok(()) };
@@ -183,7 +183,8 @@ impl Limits {
         let own =
             own.map(|budget| ([user, " ", budget.name, suffix].concat(), budget.holder(&identity.user), budget.limit));
 
-        // Deletions do not count for the tenant, so it can always delete the workloads that make its requests.
+        // Deletions do not count against the tenant's budget. So a tenant can always delete the workloads whose
+        // requests use up that budget.
         let shared = match tenant {
             Some(tenant) if !matches!(demand.class, Class::Delete | Class::Watch) => {
                 self.tenant_budget(identity, tenant)
@@ -213,8 +214,8 @@ impl Limits {
     fn tenant_budget<'a>(&self, identity: &Identity, tenant: &'a Arc<str>) -> Option<(String, LimitOwner<'a>, Limit)> {
         let limit = self.limit_of(tenant)?;
 
-        // A tenant's nodes have a separate budget, so that no user keeps them from reporting. The names of tenant
-        // budgets contain no space, so they cannot collide with the names of users' budgets.
+        // A tenant's nodes have a separate budget, so that no user can keep them from reporting their status. The names
+        // of tenant budgets contain no space, so they cannot collide with the names of users' budgets.
         let is_node = identity.is_in(NODES) || identity.is_in(JOINING_NODES);
         let (prefix, holder) =
             if is_node { ("nodes/", LimitOwner::NodesOf(tenant)) } else { ("tenant/", LimitOwner::Tenant(tenant)) };
@@ -246,15 +247,15 @@ const fn count_seats(class: Class) -> usize {
     }
 }
 
-/// Returns the name under which `identity` has its own budgets. They are separate for each user in the clusters where
-/// its credential is valid, and for each key of a tenant.
+/// Returns the name under which the budgets of `identity` are kept. Users with the same name in different clusters or
+/// tenants have separate budgets, and so has each API key of a tenant.
 fn budget_user(identity: &Identity) -> Arc<str> {
     let name = &identity.user;
     match &identity.scope {
         Scope::Cluster(id) => [id.as_str(), " ", name.as_str()].concat().into(),
         Scope::Tenant(_) if identity.kind == IdentityKind::Tenant => {
             // `guards` names the stored records on which the credential depends. The first is the record of the API
-            // key, or that of the issuer of a token.
+            // key, or for a token, the record of the key that has signed it.
             let record = identity.guards.first().map_or(&b""[..], |guard| &guard.key[..]);
             let name_of_key = record.split(|byte| *byte == 0).nth(NAME_PART).unwrap_or_default();
             let digits = name_of_key.get(..KEY_DIGITS).unwrap_or(name_of_key);
@@ -283,16 +284,16 @@ impl Permit {
                 return Ok(working);
             }
 
-            // The seat is released while waiting for room, because lists need seats to send their remaining chunks,
-            // which frees room.
+            // Release the seats while waiting for room. Room is freed when the tenant's lists are sent to their end,
+            // and those lists need seats for their remaining chunks.
             drop(working);
             gate::wait_for_room(*first_wait.get_or_insert_with(Instant::now)).await?;
             tokio::task::yield_now().await;
         }
     }
 
-    /// Adds the rate-limit headers to the response. A watch keeps counting, and a list keeps taking seats, for as long
-    /// as the body is sent.
+    /// Adds the rate-limit headers to the response. For as long as the body is sent, a watch counts among its user's
+    /// open watches, and a list takes seats for each chunk.
     pub fn finish(self, mut response: Response<Body>, now_ms: u64) -> Response<Body> {
         self.standing.show(&mut response, now_ms);
 
@@ -338,8 +339,8 @@ async fn wait_for_turn(place: &QueuePlace) -> Result<(Option<Working>, Option<Cl
         return Ok((working, None));
     }
 
-    // The seat is released while waiting for room, because other lists need seats to send their remaining chunks, which
-    // frees room.
+    // Release the seats while waiting for room. Room is freed when the tenant's other lists are sent to their end, and
+    // those lists need seats for their remaining chunks.
     drop(working);
     let room = gate::wait_for_room(Instant::now()).await?;
     Ok((place.queue.begin(&place.waiting).await.ok(), room))

@@ -23,13 +23,13 @@ pub(crate) const SEATS: PoolSpec = PoolSpec {
     beyond: "requests wait for 10 s, then 429",
 };
 
-/// The number of tenants that are remembered before the ones without requests are removed.
+/// When `SeatQueue::users` has this many entries, the tenants without requests are removed from it.
 const TENANTS_KEPT: usize = 1_000;
 
 /// A user with this many waiting requests counts as flooding the replica.
 const FLOOD: usize = 16;
-/// The pause before each chunk of a flooding user's list, while another tenant uses the replica. A thread that never
-/// pauses keeps its CPU for milliseconds at a time, and everything else that is scheduled there waits.
+/// The pause before each chunk of a flooding user's list, while another tenant uses the replica. Without the pause, the
+/// thread would keep its CPU for milliseconds at a time, and all other threads on that CPU would wait.
 const PAUSE: Duration = Duration::from_millis(1);
 
 pub(super) struct SeatQueue {
@@ -133,8 +133,8 @@ mod tests {
         SeatRequest { tenant: Holder::tenant(tenant), user, seats: 1, queue: 100, is_list: false }
     }
 
-    /// However many users of four tenants flood a replica, another tenant's request begins at once. So does a request of a
-    /// node of such a tenant, as long as the tenant has seats.
+    /// However many users of four tenants flood a replica, another tenant's request begins at once. A request from a
+    /// node of a flooding tenant begins as soon as that tenant has a free seat, ahead of the tenant's waiting users.
     #[tokio::test]
     async fn tenants_do_not_delay_others() {
         let turns = open();
@@ -152,7 +152,8 @@ mod tests {
         assert!(node.now_or_never().is_some_and(|turn| turn.is_ok()), "it does not wait for the users of its cluster");
     }
 
-    /// A full queue refuses only its user, and requests whose clients have gone make room.
+    /// When a user's queue is full, only that user is refused. A waiting request that is dropped frees its place in the
+    /// queue.
     #[tokio::test]
     async fn the_queue_of_a_user_is_bounded() {
         let turns = open();

@@ -23,7 +23,8 @@ const CONTROLLERS: [&str; 3] =
 /// Components that run on every node, all as the same user.
 const ON_EVERY_NODE: [&str; 3] =
     ["system:kube-proxy", "system:node-problem-detector", "system:serviceaccount:kube-system:kube-proxy"];
-/// The limit of open watches is multiplied by this number for such components. Each kube-proxy has four watches.
+/// The limit of open watches is multiplied by this number for the users in `ON_EVERY_NODE`, because the watches of all
+/// nodes add up under one user. For example, each kube-proxy has four watches.
 const ON_EVERY_NODE_WATCHES: u32 = 20;
 /// The names of the budgets that do not come from a rule. A budget is the number of requests that a user may send in
 /// one window of time.
@@ -202,8 +203,8 @@ impl Settings {
         identity.is_in(MASTERS)
     }
 
-    /// Whether this is a component whose requests never wait for those of ordinary users, because the cluster would
-    /// stop working.
+    /// Whether this identity is a system component. Its requests never wait for those of ordinary users, because the
+    /// cluster would stop working if they did.
     pub(super) fn is_system(identity: &Identity) -> bool {
         let user = identity.user.as_str();
         identity.is_in(NODES)
@@ -257,8 +258,8 @@ impl Settings {
         }
 
         let uses_class_budget = if identity.kind == IdentityKind::Tenant || demand.is_by_administrator {
-            // Administrators get the budget of controllers, unless an operator has raised the budget of the class to
-            // that size or more.
+            // Administrators get the budget of controllers. The exception is a class whose limit an operator has raised
+            // above its default, to at least the limit of controllers.
             requests >= self.controllers
                 && Self::default().class_budget(demand.class).is_some_and(|(_, usual)| requests > usual)
         } else {

@@ -66,8 +66,9 @@ pub(super) struct Share {
 
 impl Share {
     /// Returns the share of a user whom this replica does not know, or has forgotten. The leader may still know the
-    /// sequence number of an earlier report, and ignores reports with lower numbers. So the first sequence number is
-    /// the time in microseconds, which grows faster than reports are sent.
+    /// sequence number of an earlier report, and ignores reports with lower numbers. So the sequence starts at the
+    /// current time in microseconds. That is higher than any earlier number, because far fewer than one report is sent
+    /// per microsecond.
     pub(super) fn new(now_ms: u64) -> Self {
         Self { sequence: now_ms.saturating_mul(1_000), ..Self::default() }
     }

@@ -252,7 +252,8 @@ fn requests() -> impl Strategy<Value = Vec<(u64, usize)>> {
 }
 
 proptest! {
-    /// With a leader, each window has exactly the limit, whatever replicas a user sends the requests to.
+    /// With a stable leader, no window serves more than the limit and no request is refused before the limit, whatever
+    /// replicas the user sends the requests to.
     #[test]
     fn exactly_the_limit_is_served(
         limit in 1..150_u32,

@@ -1,5 +1,5 @@
-//! Reads the configuration files of operators, which are YAML or JSON in the format of Kubernetes where it has one. Every
-//! error names the line and the field.
+//! Reads the configuration files that operators write, in YAML or JSON. Where Kubernetes defines a format for such a
+//! file, that format is used. Every error names the line and the field.
 
 mod files;
 

@@ -20,7 +20,7 @@ pub enum Code {
     Unauthorized,
     /// The role of the request's key is too low, or no role allows the action.
     Forbidden,
-    /// The budget of the tenant has no room for the write.
+    /// The write would exceed the tenant's *budget*, the limits that an operator has set for the tenant.
     BudgetExceeded,
     /// The object does not exist, or belongs to another tenant.
     NotFound,
@@ -28,13 +28,13 @@ pub enum Code {
     /// The body did not arrive in time.
     BodyTimeout,
     NameTaken,
-    /// The state of a node or a volume forbids what its agent asks for.
+    /// An agent's request is not allowed in the current state of its node, or of the volume that it is about.
     Conflict,
     /// No subnet is left for another node.
     PodCidrExhausted,
     /// The idempotency key was used for another request.
     IdempotencyKeyReused,
-    /// The object can only be changed through a Kubernetes object.
+    /// The object is managed by a Kubernetes object, and can only be changed by changing that one.
     ManagedByKubernetes,
     /// The built-in cluster or tenant cannot be deleted.
     BuiltIn,
@@ -53,7 +53,7 @@ impl Code {
     /// Whether a newer state could lead to another answer, so that the check that refused the request has to be
     /// repeated on a linearizable view.
     pub const fn rests_on_state(self) -> bool {
-        // `IdempotencyKeyReused` is in this list because a used idempotency key stays used.
+        // `IdempotencyKeyReused` does not depend on a newer state, because a used idempotency key stays used.
         !matches!(
             self,
             Self::Internal
@@ -168,8 +168,9 @@ impl Envelope {
 
         let cause = status.details.as_ref().and_then(|details| details.causes.first());
         let code = match status.reason {
-            // `Forbidden` here means that admission has refused an object. The client of a Quilt route did not send
-            // that object, only a value that led to it, so it gets a validation error.
+            // `Forbidden` here means that admission has refused a Kubernetes object. The client of a Quilt route did
+            // not send that object, only values from which the route has built it. So the client gets a validation
+            // error.
             Some(Reason::Invalid | Reason::Forbidden) => Code::ValidationFailed,
             Some(Reason::Unauthorized) => Code::Unauthorized,
             Some(Reason::NotFound | Reason::Gone | Reason::Expired) => Code::NotFound,
@@ -286,8 +287,8 @@ mod tests {
     use super::*;
     use crate::http::problem::Problem;
 
-    /// Errors of the object layer get the codes of the Quilt API and name the field. The cause of an internal error is
-    /// not sent.
+    /// Errors about Kubernetes objects get the codes of the Quilt API and name the field. The cause of an internal
+    /// error is not sent.
     #[test]
     fn envelopes_of_statuses() {
         let kind = registry().resource("quilt.sh", "v1", "workloads").expect("served");

@@ -25,7 +25,7 @@ use crate::http::request_metrics::{admit_line, clip};
 
 pub use envelope::{Code, Envelope, REPLAYED};
 
-/// An error with which the planning or the commit of a write can end.
+/// An error with which a write can end, while its transaction is built or while it is committed.
 pub trait Refusal: From<ReadError> + From<ProposeError> {
     /// Whether a newer state could lead to another answer. The state of a replica may lag, so such a refusal is only
     /// sent after the check was repeated on a linearizable view.
@@ -52,7 +52,8 @@ enum Answerable {
     Yes,
     /// The write may or may not take effect, so any response could be wrong. The connection is closed instead.
     No,
-    /// The request is started again first. The client gets the response only if the request still fails.
+    /// The server first handles the request again from the start. The client gets the response only if the request
+    /// still fails.
     AfterRetries,
 }
 
@@ -84,7 +85,8 @@ impl From<Status> for Problem {
 impl Refusal for Problem {
     fn rests_on_state(&self) -> bool {
         match &self.envelope {
-            // A webhook or an admission policy has refused the request, and may have been deleted since.
+            // A webhook or an admission policy has refused the request. In a newer state, that webhook or policy may
+            // have been deleted.
             None if self.status.decided.is_some() => true,
             // On a Quilt route even a 400 can depend on the state, because the route checks that values are in range
             // only after it has looked up the objects in the path.
@@ -244,7 +246,8 @@ impl Problem {
         Self { is_disk_full: true, ..status.into() }.with_envelope(envelope)
     }
 
-    /// The error for a write that exceeds its tenant's budget: 429 if waiting helps, otherwise 403, as for a quota.
+    /// The error for a write that exceeds its tenant's *budget*, the limits that an operator has set for the tenant:
+    /// 429 if waiting helps, otherwise 403, as for a quota.
     fn over_budget(refusal: OverBudget) -> Self {
         let OverBudget { message, retry_after_secs } = refusal;
         if let Some(seconds) = retry_after_secs {
@@ -444,8 +447,8 @@ impl Problem {
 mod tests {
     use super::*;
 
-    /// A write that was certainly not applied gets an error that the client can retry on; one that may have been gets
-    /// no response.
+    /// A write that was certainly not applied gets an error on which the client can retry. A write that may have been
+    /// applied gets no response.
     #[test]
     fn writes_that_were_not_committed() {
         let lost = Problem::from(ProposeError::NotApplied).response();

@@ -2,7 +2,8 @@
 //! the bootstrap tokens, creates the ConfigMaps of kubeadm, and assigns Pod subnets. It also deletes expired bootstrap
 //! tokens.
 //!
-//! This is not a controller, because only the API can decrypt the tokens.
+//! This loop is not among the controllers, because the tokens are in encrypted Secrets, which only the API server can
+//! decrypt.
 
 mod subnets;
 
@@ -39,8 +40,8 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     let lead = |_| async move {
         let mut checker = Checker::default();
         loop {
-            // Sleep before the first check too: it reads every cluster, and would compete with the requests that have
-            // waited for a leader.
+            // Sleep before the first check too. That check reads every cluster, and would compete with the requests
+            // that have queued up during the election.
             tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(cause) = checker.run_round(writer).await {
                 tracing::debug!(%cause, "reading the clusters failed and is retried");
@@ -59,7 +60,7 @@ pub struct Checker {
 /// The last checks of one cluster.
 #[derive(Default)]
 struct LastChecks {
-    /// The CA that was published.
+    /// The CA of the API that was last written to `cluster-info`.
     ca_pem: Arc<str>,
     /// The revision at which the tokens and ConfigMaps were last checked.
     tokens: Option<Revision>,

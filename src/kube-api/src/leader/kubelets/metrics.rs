@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// The most Pods in a scrape, which is far more than a kubelet runs. Each Pod costs a read of the state.
+/// The most Pods in a scrape, which is far more than a kubelet runs. There is a limit because the caller looks up each
+/// Pod in the replicated state.
 const PODS_MAX: usize = 1_000;
 /// The largest value that is accepted. Larger values are no measurements, and their sums would overflow.
 const VALUE_MAX: f64 = 1e18;
@@ -49,8 +50,8 @@ const METRICS: [(&str, bool, Field); 5] = [
 ];
 
 impl Scrape {
-    /// Parses a response. Comments, other metrics and invalid lines are skipped, so that one bad line does not cost the
-    /// values of a whole node. `now_ms` is the time of values that have none.
+    /// Parses a response. Comments, other metrics and invalid lines are skipped, so that one bad line does not discard
+    /// the values of a whole node. `now_ms` is used for lines without a timestamp.
     pub(super) fn parse(text: &str, now_ms: u64) -> Self {
         let mut scrape = Self::default();
         for line in text.lines() {

@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// A kubelet that takes longer counts as slow.
 const SLOW: Duration = Duration::from_secs(2);
 /// The delay before a new leader first searches for kubelets. That search reads every cluster, and must not compete
-/// with the requests that have waited for a leader.
+/// with the requests that have queued up during the election.
 const FIRST_ROUND_AFTER: Duration = Duration::from_millis(500);
 /// The largest response. Each container takes about a kilobyte.
 const BODY_BYTES_MAX: usize = 4 << 20;
@@ -165,15 +165,15 @@ impl Kubelet {
         let Some(usage) = meter.record(&node, self.own_pods(scrape)?) else { return Ok(()) };
 
         let usage = vec![ReportedUsage { cluster: self.cluster.clone(), node: self.node.clone(), usage }];
-        // This type of request also carries the heartbeats of agents. None is added for the kubelet, because a
+        // This type of request also carries the heartbeats of agents. No heartbeat is added for the kubelet, because a
         // successful scrape does not show that the kubelet can reach the control plane.
         let report = HeartbeatsRequest { usage, ..HeartbeatsRequest::default() };
         let _not_leading = self.api.replica.request_leader(&report, TIMEOUT).await;
         Ok(())
     }
 
-    /// Returns the containers of a scrape that the state places on this node, with the uid of their Pod. A kubelet
-    /// names Pods without their uid.
+    /// Returns the scraped containers of those Pods that are bound to this node, with the uid of each Pod. The uid is
+    /// read from the stored Pod, because a kubelet's metrics have only the Pod's name.
     fn own_pods(&self, scrape: Scrape) -> Result<Pods, ReadError> {
         let view = self.api.replica.own_view();
         let mut found = Vec::new();

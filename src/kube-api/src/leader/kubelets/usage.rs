@@ -7,8 +7,8 @@ use quilt_proto::usage::{ContainerUsage, NodeUsage, PodUsage};
 
 use super::metrics::{CpuTime, Values};
 
-/// A new container is measured from its start, if the time since then is in this range, about one scrape interval. A
-/// shorter time would say little about its usage.
+/// A container without an earlier reading is measured from its start, if its age is in this range, which is about one
+/// scrape interval. A shorter time would say little about its usage.
 const FIRST_WINDOW_MS: std::ops::RangeInclusive<u64> = 10_000..=60_000;
 /// The highest CPU usage, which is a million CPUs. Sums of higher values could overflow.
 const CPU_NANO_MAX: f64 = 1e15;
@@ -66,8 +66,8 @@ impl Reading {
 impl UsageMeter {
     /// Takes the values of a scrape. Returns `None` until the node has two measurements.
     ///
-    /// A Pod is left out unless all of its containers have values: the autoscaler would take the usage of some
-    /// containers for that of the whole Pod.
+    /// A Pod is left out unless all of its containers have values. Otherwise the autoscaler would mistake the usage of
+    /// some containers for that of the whole Pod.
     pub(super) fn record(&mut self, node: &Values, pods: Pods) -> Option<NodeUsage> {
         let kib = |values: &Values| values.memory_bytes.map(|bytes| (bytes / 1024.0) as u64);
         let before = std::mem::take(&mut self.containers);

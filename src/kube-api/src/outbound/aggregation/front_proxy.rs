@@ -66,8 +66,9 @@ impl FrontProxy {
     }
 }
 
-/// Returns the root key whose authority signs now, and the key that will sign next, if a rotation is under way. The old
-/// key signs until the end of the rotation, so that servers have time to read the new authority.
+/// Returns the root key whose authority signs client certificates now. While the root key is being rotated, also
+/// returns the new key. The old key's authority signs until the end of the rotation, so that the servers of APIServices
+/// have time to read the new authority.
 fn root_keys(store: &Store, view: &View) -> (RootKey, Option<RootKey>) {
     let ring = &store.root_key;
     let record = Roster::root_key(view).ok().flatten().unwrap_or_default();
@@ -113,8 +114,8 @@ fn authority_pem(root: &RootKey, cluster: &str) -> Result<String, rcgen::Error> 
 /// Adds the headers that name a user.
 pub(super) fn name_user(headers: &mut HeaderMap, identity: &Identity) -> Result<(), String> {
     let mut add = |name: &str, value: &str| {
-        // Refuse a value with surrounding spaces: a server would drop them, and take the rest for another user or
-        // group.
+        // Refuse a value with surrounding spaces. A server would strip the spaces, and mistake the rest for the name of
+        // another user or group.
         if value.trim() != value {
             return None;
         }

@@ -44,8 +44,8 @@ pub(crate) struct ApiService {
     pub service: ServicePort,
 }
 
-/// Whether an APIService can serve this group and version. Built-in groups cannot be replaced, except for the metrics,
-/// because the control plane needs them.
+/// Whether an APIService can serve this group and version. Built-in groups cannot be replaced, because the control
+/// plane needs them. The only exception is the metrics API.
 pub(crate) fn is_open(group: &str, version: &str) -> bool {
     group == METRICS || !is_built_in(group, version)
 }
@@ -78,7 +78,8 @@ impl ApiService {
     }
 
     pub(crate) fn is_available(&self) -> bool {
-        // An APIService that has just got its Service still has the condition of a local APIService.
+        // An APIService without a Service is *local*, and is available with the reason `Local`. When it gets a Service,
+        // that condition stays until the first probe, so it is ignored here.
         let is_local = condition::get(&self.stored.value, "Available").is_some_and(|own| own["reason"] == "Local");
         condition::is_true(&self.stored.value, "Available") && !is_local
     }

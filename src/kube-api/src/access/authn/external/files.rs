@@ -12,7 +12,7 @@ use crate::access::authn::oidc::{self, Issuer};
 use crate::access::authn::webhook_review::Webhook;
 use crate::access::settings::{FileError, Files, Settings, SettingsError};
 
-/// How often to retry fetching the keys of issuers whose keys could not be fetched so far.
+/// How often to try again to fetch the public keys of an OIDC issuer, as long as no attempt has succeeded.
 const PREPARE_EVERY: Duration = Duration::from_secs(60);
 
 /// The options of kube-apiserver with the same names.
@@ -86,7 +86,7 @@ impl ExternalLogins {
         }
     }
 
-    /// Starts to fetch the keys of the issuers that have none yet.
+    /// Starts to fetch the public keys of each OIDC issuer whose keys are not cached yet.
     fn prepare_issuers(&self) {
         for issuer in self.issuers.read().iter() {
             issuer.prepare();

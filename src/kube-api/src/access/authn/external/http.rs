@@ -78,7 +78,7 @@ pub(in crate::access::authn) async fn body(response: Result<Response, reqwest::E
     Err(format!("the response is {}: {message:?}", response.status()))
 }
 
-/// Returns the innermost cause of an error, which says the most. The outer causes repeat the URL.
+/// Returns the innermost cause of an error, which is the most specific. The outer causes repeat the URL.
 fn cause(error: &reqwest::Error) -> String {
     if error.is_timeout() {
         return "no response in time".to_owned();

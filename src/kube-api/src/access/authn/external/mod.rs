@@ -90,7 +90,7 @@ impl ExternalLogins {
         calls::register_metrics(registry, &issuer_calls, webhook.as_ref().map(|webhook| webhook.calls()));
     }
 
-    /// Returns why the users of a service cannot log in at the moment, if that is so.
+    /// Returns why the users of a service cannot log in at the moment, or `None` if all services work.
     #[must_use]
     pub fn alarm(&self) -> Option<String> {
         let issuer_alarm = self.issuers.read().iter().find_map(|issuer| issuer.alarm());
@@ -175,7 +175,7 @@ impl ExternalLogins {
     }
 }
 
-/// Returns when an ID token expires, in Unix seconds. Returns `None` for tokens that only a webhook understands.
+/// Returns when an OIDC ID token expires, in Unix seconds. Returns `None` for tokens that only a webhook understands.
 pub(crate) fn ends_at(text: &str) -> Option<u64> {
     Token::parse(text)?.ends_at()
 }

@@ -1,7 +1,7 @@
 //! Parses the OIDC issuers in an `AuthenticationConfiguration`, with the checks of kube-apiserver.
 //!
-//! The field `quilt` of an issuer's entry is our own. In it, `clusters` and `tenants` say where the issuer's users
-//! exist, and `console` says how they log in to the web console.
+//! The field `quilt` of an issuer's entry is an extension. In it, `clusters` and `tenants` say in which clusters the
+//! issuer's users are accepted, and `console` says how they log in to the web console.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ const VERSIONS: [&str; 3] =
 /// The most issuers, as in upstream.
 const ISSUERS_MAX: usize = 64;
 
-/// Parses the issuers in a configuration. `before` has the issuers of the previous configuration: an issuer that is
-/// also in it keeps the keys that have been fetched.
+/// Parses the issuers in a configuration. `before` has the issuers of the previous configuration. An issuer that is in
+/// both configurations keeps the public keys that were already fetched from it.
 pub(in crate::access::authn) fn parse(
     settings: &Settings,
     before: &[Arc<Issuer>],
@@ -276,8 +276,8 @@ fn parse_extra(entry: &Setting<'_>) -> Result<(String, Expression), SettingsErro
     Ok((key.to_owned(), expression.map_err(|error| entry.at("valueExpression").refuse(error))?))
 }
 
-/// Refuses a username expression that uses the email unless some expression checks `email_verified`. For a plain claim,
-/// that check is built in.
+/// Refuses a username expression that uses the email unless some expression checks `email_verified`. If the username is
+/// mapped directly from the claim `email`, every login checks `email_verified` anyway.
 fn check_email(
     mappings: &Setting<'_>,
     username: &Mapping,
@@ -302,7 +302,8 @@ fn check_email(
     ))
 }
 
-/// Parses the clusters and tenants in which an issuer's users exist. The default is the built-in cluster.
+/// Parses the clusters and tenants in which an issuer's users are accepted. The default is the built-in cluster,
+/// `default`.
 fn parse_scope(entry: &Setting<'_>) -> Result<Scope, SettingsError> {
     let Some(own) = entry.field("quilt") else { return Ok(Scope::Cluster(ClusterId::built_in().to_string())) };
     own.has_only(&["clusters", "tenants", "console"])?;

@@ -1,5 +1,5 @@
-//! OIDC logins to the web console, by the authorization code flow with PKCE. The replica redeems the code, so the page
-//! connects to no issuer and never has an ID token.
+//! OIDC logins to the web console, by the authorization code flow with PKCE. The replica exchanges the code for an ID
+//! token, so the console's page in the browser connects to no issuer and never has an ID token.
 
 use quilt_api_types::console::{AuthorizationCode, Provider};
 use serde::Deserialize;

@@ -93,7 +93,7 @@ impl Issuer {
         &self.keys.calls
     }
 
-    /// Returns why no user of this issuer can log in, if that is so.
+    /// Returns why no user of this issuer can log in, or `None` if no such problem is known.
     pub(super) fn alarm(&self) -> Option<String> {
         let why = self.keys.missing()?;
         Some(format!("nobody can log in with an account of {}, because its keys cannot be read: {why}", self.url))

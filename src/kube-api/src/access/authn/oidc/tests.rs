@@ -106,7 +106,8 @@ async fn audience_and_time_are_checked() {
     assert!(check(json!({"aud": null}), 1500.0).is_err());
 }
 
-/// Users exist in the built-in cluster, or where the entry says.
+/// An issuer's users are accepted in the built-in cluster `default`, or in the clusters and tenants that the field
+/// `quilt` of its entry names.
 #[tokio::test]
 async fn scopes_of_issuers() {
     let scope = |text: &str| configured(&format!("{CONFIGURATION}{text}")).map(|issuer| issuer.scope.clone());

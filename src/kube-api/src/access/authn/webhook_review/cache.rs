@@ -63,8 +63,8 @@ mod tests {
         User { username: name.into(), uid: String::new(), groups: Vec::new(), extra: std::collections::BTreeMap::new() }
     }
 
-    /// Both outcomes are known until their time is over. Any number of invalid tokens takes limited memory, and removes
-    /// no user.
+    /// Acceptances and refusals are cached until their time to live is over. Any number of invalid tokens takes limited
+    /// memory, and evicts no user.
     #[test]
     fn outcomes_are_cached_for_a_time() {
         let cache = Cache::new(Duration::from_secs(3600));

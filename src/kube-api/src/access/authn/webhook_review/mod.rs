@@ -1,8 +1,8 @@
 //! [`Webhook`]: asks an external service with a `TokenReview` who owns a token, and caches both acceptance and refusal.
 //!
 //! While the service is down, cached logins continue to work, and a circuit breaker refuses other tokens without a long
-//! wait. Any client can send any token, and must not be able to open the breaker that way. So an error response makes
-//! the service count as down only if the response says that the service is unavailable.
+//! wait. Any client can send any token, and must not be able to open the breaker with tokens that cause errors. So an
+//! error response makes the service count as down only if the response says that the service is unavailable.
 
 mod cache;
 mod kubeconfig;
@@ -96,8 +96,8 @@ struct Health {
 /// Why a call has brought no review.
 #[derive(Debug)]
 enum ReviewError {
-    /// Some services refuse a token with an HTTP status. That status can also be about the replica's own credential, so
-    /// it is not cached.
+    /// Some services refuse a token with an HTTP status. The same status can also mean that the replica's own
+    /// credential for the service is wrong, so this refusal is not cached.
     Refused(String),
     /// The response is an error, of which the token may be the cause.
     Failed(String),
@@ -134,7 +134,7 @@ impl Drop for PendingReview<'_> {
 }
 
 impl Webhook {
-    /// Returns the user of a token, who exists in the built-in cluster.
+    /// Returns the user of a token. Such users are accepted only in the built-in cluster, `default`.
     pub(super) async fn review(&self, token: &str) -> Result<Option<Identity>, String> {
         let identity = |user: User| user.identity(Scope::Cluster(ClusterId::built_in().to_string()));
         let digest = Digest::from_plain(token);

@@ -86,7 +86,7 @@ async fn start_at(path: &str) -> (Webhook, Arc<Service>) {
     (parse(&kubeconfig(&server), TTL).expect("a webhook"), service)
 }
 
-/// Both outcomes are cached, and requests with the same token share a call.
+/// Both acceptance and refusal are cached, and concurrent requests with the same token share one call.
 #[tokio::test]
 async fn outcomes_are_cached() {
     let (webhook, service) = start().await;
@@ -109,7 +109,7 @@ async fn outcomes_are_cached() {
     assert!(webhook.pending.lock().is_empty());
 }
 
-/// A token that the service has revoked is accepted until its review has been cached for its time, and no longer.
+/// A token that the service has revoked is accepted until its cached review expires, and no longer.
 #[tokio::test]
 async fn cached_reviews_expire() {
     let (webhook, service) = start().await;
