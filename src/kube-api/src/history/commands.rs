@@ -27,9 +27,9 @@ const COMMANDS_DEFAULT: usize = 20;
 const CHANGES_MAX: usize = 10;
 /// A list is made from at most this many of the newest writes, and a command with more writes cannot be undone.
 const WRITES_MAX: usize = 50_000;
-/// The work after which the list of commands ends, counted in parsed bytes. The list has no next page, so a few large
-/// objects must not use up this limit and hide older commands. Once `WORK_MAX` is spent, the versions of large objects
-/// are no longer compared, and the list goes on up to this limit.
+/// The limit on the work for one list of commands, counted in parsed bytes. The list has no next page, so a few large
+/// objects must not use up this limit and hide older commands. To prevent that, the versions of large objects are no
+/// longer compared once the smaller limit `WORK_MAX` is reached.
 const LIST_WORK_MAX: usize = 4 * WORK_MAX;
 
 fn describe_command(id: Revision, change: &Change) -> Command {
@@ -101,8 +101,8 @@ pub(super) fn list(
     Ok(list)
 }
 
-/// Describes a command with one change for each of its first objects. Returns `None` if it has changed nothing that the
-/// caller may see.
+/// Describes a command, with one change for each of the first objects that it wrote. Returns `None` if the command has
+/// changed nothing that the caller may see.
 fn summarize(
     reader: &mut ChangeReader<'_>,
     id: Revision,

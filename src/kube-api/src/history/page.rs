@@ -40,7 +40,7 @@ const CHANGES_DEFAULT: usize = 100;
 const REVISIONS_PER_READ: u64 = 2_048;
 /// A page ends after this much work. The unit of work is the time to parse one byte of an ordinary object.
 pub(super) const WORK_MAX: usize = 16 << 20;
-/// The fixed work of looking at one row of the history, and of one read.
+/// The fixed work of looking at one row of the history, and of reading one range of revisions.
 const WORK_OF_ROW: usize = 128;
 const WORK_OF_READ: usize = 2_048;
 /// One unit of work equals this many bytes of a record that is only read, or this many bytes of memory for parsed
@@ -101,7 +101,8 @@ pub(super) async fn read(
     Ok(page)
 }
 
-/// Whether the caller may read any object at all. If not, the history need not be searched.
+/// Whether the caller may read any object of the cluster at all. If not, the caller may see no change either, so the
+/// history need not be read.
 pub(super) fn may_read_objects(request: &ClusterRequest, view: &View, caller: &Authorized) -> Result<bool, ReadError> {
     authz::may_read_objects(&request.api.writer.authorizer, view, &caller.cluster, &caller.identity)
 }
@@ -272,7 +273,8 @@ impl<'a> ChangeReader<'a> {
     }
 
     /// Whether the user may see a change. A role in a namespace gives no access to an earlier namespace of the same
-    /// name. So the Namespace object is checked too, unless the user's roles settle the question either way.
+    /// name. So if the user's permission comes only from a role in the namespace, this also checks that the change was
+    /// not made in such an earlier namespace.
     fn may_list(&self, key: &Key, revision: Revision, change: &Change) -> Result<bool, ReadError> {
         let parts = key.parts();
         let namespace = namespace_of(key);
@@ -370,7 +372,8 @@ impl<'a> ChangeReader<'a> {
         }))
     }
 
-    /// Returns the custom kind that `resource` named at a revision. `None` means that its records are not objects.
+    /// Returns the custom kind that `resource` named at a revision. `None` means that no CustomResourceDefinition had
+    /// that name, so the records stored under `resource` are not Kubernetes objects.
     fn find_custom_kind(&mut self, resource: &str, at: Revision) -> Result<Option<&DefinedKind>, ReadError> {
         let key =
             Key::new(self.request.cluster.id.as_str(), cluster_kinds::GROUP, cluster_kinds::RESOURCE, "", resource);

@@ -17,7 +17,7 @@ const CLOCK_SKEW_MS: u64 = 60_000;
 /// # Errors
 /// 410 if the history does not go back that far.
 pub(crate) fn revision_at(view: &View, cluster: &str, point: &str, now_ms: u64) -> Result<Revision, Problem> {
-    // Refuse revision 0: a restore to a point before the cluster existed would prune all of its objects.
+    // Refuse revision 0: a restore to a point before the cluster existed could delete all of the cluster's objects.
     if let Some(revision) = find_revision(view, cluster, point, now_ms)?.filter(|found| *found != Revision::ZERO) {
         return Ok(revision);
     }
@@ -56,8 +56,8 @@ pub(super) fn find_revision(view: &View, cluster: &str, point: &str, now_ms: u64
     Ok(since_ms.is_some_and(|since_ms| since_ms <= time_ms).then_some(revision))
 }
 
-/// Finds the revision that the cluster had at `time_ms`, by binary search. Also returns the time at which it got that
-/// revision, if that is known.
+/// Finds the revision that the cluster had at `time_ms`, by binary search. Also returns the time at which the cluster
+/// reached that revision, if that time is known.
 fn search_by_time(
     view: &View,
     cluster: &str,

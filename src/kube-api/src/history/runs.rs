@@ -1,8 +1,8 @@
 //! Groups the writes of each author into *commands*, such as one run of kubectl or one Helm upgrade (decision 66).
 //!
 //! A program that sends a session id, as kubectl does, has one command for each session. Helm's commands are recognised
-//! by the records that it keeps of its releases. Any other program's command ends when it pauses, or writes the same
-//! object again.
+//! by the records that it keeps of its releases. The command of any other program ends when that program pauses, or
+//! writes the same object again.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -165,8 +165,8 @@ struct CurrentCommand {
     last_ms: u64,
     /// The last revision of the command's latest transaction.
     txn_end: u64,
-    /// The first object of each transaction. Further objects of a transaction are side effects, such as a charged
-    /// quota.
+    /// The first object of each of the command's transactions. Further objects of a transaction are left out, because
+    /// they are side effects, such as a ResourceQuota whose usage is raised.
     written: HashSet<Key>,
     /// The Helm releases that the command has opened, and whether each is still open.
     releases: BTreeMap<(String, String), bool>,

@@ -125,7 +125,8 @@ impl<'a> CommonParts<'a> {
     }
 }
 
-/// Parses only the fields that show whether an object is being deleted, and whether it can be restored.
+/// Parses only the fields that show whether an object is being deleted, and whether it can be restored from the history
+/// of changes.
 pub(super) fn read_outline(record: &Record) -> Result<Value, Problem> {
     let members = split_members(&record.value)?;
     let metadata = split_members(members.get("metadata").copied().unwrap_or_default())?;

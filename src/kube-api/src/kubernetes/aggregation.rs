@@ -114,7 +114,8 @@ async fn pass_on(
 }
 
 impl Api {
-    /// Reads `path` below the preferred version of `group`, for an autoscaler of `cluster`.
+    /// Reads `path` below the preferred version of the aggregated metrics API `group`, for a HorizontalPodAutoscaler of
+    /// `cluster`.
     ///
     /// # Errors
     /// The message for the conditions of the autoscaler.

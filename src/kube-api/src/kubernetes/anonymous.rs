@@ -3,8 +3,8 @@
 //! They can reach only what a client needs before it has a credential: the ConfigMap `cluster-info`, and the OpenID
 //! documents with which other services verify tokens. For these paths, RBAC decides for the user `system:anonymous`.
 //!
-//! No role binding opens any other path, not even a binding that was created under an earlier release, which refused
-//! all requests without a credential. Every refusal is the same 401, whether the cluster exists or not.
+//! No role binding gives them access to any other path. That includes a binding from an earlier release of quiltd,
+//! which refused all requests without a credential. Every refusal is the same 401, whether the cluster exists or not.
 
 use axum::body::Body;
 use http::header::HOST;

@@ -47,7 +47,8 @@ pub(crate) struct ClusterRequest {
     pub(crate) name: String,
     pub(crate) query: Query,
     pub(crate) headers: HeaderMap,
-    /// Whether the answer is sent as protobuf. `headers` then asks for JSON, which is converted afterwards.
+    /// Whether the answer is sent as protobuf. If so, the `Accept` in `headers` was rewritten to ask for JSON, and the
+    /// JSON answer is converted afterwards.
     pub(crate) wants_protobuf: bool,
     pub(crate) credentials: Credentials,
     /// The verb, resource and name that authorization decides on.
@@ -128,8 +129,8 @@ impl ClusterRequest {
         Ok(self.authorized_view(at).await?.0)
     }
 
-    /// Returns the view that `at` asks for, and the authorized client. A refusal that depends on the state is first
-    /// confirmed on a linearizable view.
+    /// Returns the view that `at` asks for, and the authorized client. If the request would be refused because of the
+    /// contents of a view that may lag, it is checked again on a linearizable view.
     pub(crate) async fn authorized_view(&self, at: ReadAt) -> Result<(View, Authorized), Problem> {
         let view = match at {
             ReadAt::Latest => self.linearizable_view().await?,

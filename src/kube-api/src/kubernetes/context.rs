@@ -1,4 +1,6 @@
 //! [`Api`]: the handles and options that all request handlers of a replica share.
+//!
+//! The *built-in cluster* is the cluster that every control plane has, besides the clusters of its tenants.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,9 +50,10 @@ pub struct ApiOptions {
     /// The version of quiltd. `/version` appends it to the Kubernetes version.
     pub version: String,
     pub root_key: RootKey,
-    /// Set if the control plane stands in for a kube-apiserver without controllers.
+    /// Set if the control plane serves only the API, like a kube-apiserver without controllers.
     pub api_only: Option<ApiOnly>,
-    /// Verifies client certificates of the built-in cluster that the control plane has not issued.
+    /// Verifies the client certificates for the built-in cluster that come from a CA other than the control plane's
+    /// own.
     pub client_ca: Option<Arc<dyn ClientCertVerifier>>,
     /// The client certificate for the kubelet-compatible endpoints of nodes. Without it requests for logs get a 503.
     pub agent_credential: Option<Arc<dyn ResolvesClientCert>>,

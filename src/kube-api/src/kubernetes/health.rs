@@ -32,8 +32,8 @@ pub(super) struct HealthMetrics {
     total: Family<[(&'static str, &'static str); 3], Counter>,
 }
 
-/// Returns the metrics of the health checks. It runs all checks first, since there may be no other probe of this
-/// replica.
+/// Returns the metrics of the health checks. It runs all checks first, because the metrics would otherwise be missing
+/// or outdated if nothing probes this replica.
 pub(super) async fn collect_metrics(api: &Arc<Api>) -> Registry {
     for endpoint in [Endpoint::Healthz, Endpoint::Livez, Endpoint::Readyz] {
         check(api, endpoint).await;
@@ -133,7 +133,7 @@ const fn leader_failure(contact: Contact) -> Option<&'static str> {
     }
 }
 
-/// Fails until the control plane's first objects exist, since every credential is unknown before.
+/// Fails until the control plane has created its initial objects, since no client can be authenticated before then.
 async fn bootstrap_failure(api: &Arc<Api>) -> Option<String> {
     // Skip this check if the Raft thread hangs, because a probe must not wait for a disk that hangs. The check `leader`
     // fails in that case.

@@ -1,7 +1,7 @@
 //! Applies the request limits to the Kubernetes API: finds the sender of a request, decides its [`Class`], and counts
 //! it against that sender's limits. A *free* request is not counted.
 //!
-//! The *gate* limits the memory and CPU time of each tenant's requests.
+//! The *gate* is the component that limits the memory and CPU time of each tenant's requests.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::http::query::{DryRun, ReadAt};
 use crate::store::directory;
 
 const COORDINATION: &str = "coordination.k8s.io";
-/// The largest Lease that is free, and the largest body that is read before it is counted.
+/// The largest Lease that is free, and the largest body that is read before its request is counted.
 const SMALL_BYTES: usize = 4 << 10;
 
 /// An authenticated client.
@@ -35,9 +35,9 @@ pub(crate) struct Sender {
     pub(crate) forbidden: Option<Problem>,
 }
 
-/// Authenticates and authorizes a request, and names its sender to the gate, which charges the request's work to that
-/// sender. The authorization may be based on this replica's stale state, so each handler authorizes again in the state
-/// that it reads or changes.
+/// Authenticates and authorizes a request, and tells the gate who has sent it, so that the gate charges the request's
+/// work to that sender. The authorization may be based on this replica's stale state, so each handler authorizes again
+/// in the state that it reads or changes.
 pub(crate) async fn identify(request: &mut ClusterRequest) -> Result<Sender, Problem> {
     // Identify the client before authorizing it, so that its tenant is charged for the authorization too: the roles of
     // a cluster can be large.
@@ -63,8 +63,8 @@ pub(crate) async fn identify(request: &mut ClusterRequest) -> Result<Sender, Pro
     Ok(Sender { identity, forbidden: None })
 }
 
-/// Finds the client in this replica's own state, and names it to the gate. Returns `None` if this replica does not know
-/// the credential.
+/// Looks up the client's credential in this replica's own state, and tells the gate who the client is. Returns `None`
+/// if this replica does not know the credential.
 async fn identify_client(request: &ClusterRequest) -> Result<Option<Identity>, Problem> {
     let Some(client) = request.credentials.identify(&request.api.replica.own_view())? else { return Ok(None) };
 
@@ -77,7 +77,8 @@ async fn identify_client(request: &ClusterRequest) -> Result<Option<Identity>, P
     Ok(Some(client))
 }
 
-/// Counts a request for objects. `kind` is `None` if an aggregated API serves it. The error is the whole response.
+/// Counts a request for objects against its sender's limits. `kind` is `None` if an aggregated API serves the request.
+/// An error is the complete response to send to the client.
 pub(crate) async fn admit(
     request: &ClusterRequest,
     identity: &Identity,
@@ -87,7 +88,8 @@ pub(crate) async fn admit(
     let free = Ok(Permit::default());
     let limits = &request.api.limits;
 
-    // Access reviews are free, because a server whose question about access is refused stops working.
+    // Access reviews and token reviews are free: servers use them to authorize their own clients, and would stop
+    // working if the reviews were refused.
     let is_free = |kind: &Kind| review::is_review(kind) || token_review::is_token_review(kind);
     if !limits.apply_to(Some(request.cluster.id.as_str())) || kind.is_some_and(is_free) {
         return free;
@@ -106,7 +108,8 @@ pub(crate) async fn admit(
         class = if request.attributes.verb == "deletecollection" { Class::List } else { Class::Get };
     }
 
-    // Small Leases are free, as long as the sender has not used up the bytes that it may write for free.
+    // Requests for small Leases are free. Each sender may write only a limited number of bytes in this way; beyond
+    // that, its writes are counted.
     let small = match leases {
         Some(leases) if may_be_free => small_lease(request, leases, body),
         _ => None,

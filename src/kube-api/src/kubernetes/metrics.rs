@@ -1,5 +1,5 @@
-//! Serves this replica's Prometheus metrics at `/metrics` and `/metrics/slis`, to clients that the roles of the
-//! built-in cluster allow these paths.
+//! Serves this replica's Prometheus metrics at `/metrics` and `/metrics/slis`. A client needs the permission for these
+//! paths in the *built-in cluster*, which every control plane has besides the clusters of its tenants.
 
 use axum::body::Body;
 use http::header::CONTENT_TYPE;
@@ -20,8 +20,8 @@ pub(super) type MetricSource = Box<dyn Fn(&mut Registry) + Send + Sync>;
 /// Serves a scrape. The client is authorized in this replica's own, possibly stale state, without asking the leader,
 /// because the metrics are needed most when there is no leader.
 pub(crate) async fn serve(request: &ClusterRequest, target: &Target) -> Result<Response<Body>, Problem> {
-    // Only the built-in cluster serves them: the metrics cover all tenants, and a tenant controls the roles of its own
-    // clusters.
+    // Only the built-in cluster serves the metrics. They cover all tenants, and a tenant could grant itself the
+    // permission for them in its own clusters.
     if request.cluster.id != ClusterId::built_in() {
         return request.refuse(Problem::no_such_path()).await;
     }

@@ -133,7 +133,7 @@ fn not_found(request: &KubeRequest) -> Problem {
     Status::not_found(Resource { group: GROUP, plural, kind: &kind.kind }, &name).into()
 }
 
-/// Returns the metrics of those subjects for which the leader has values.
+/// Returns the metrics of those Nodes or Pods in `subjects` for which the leader has values.
 async fn fetch_metrics(request: &KubeRequest, subjects: &[Subject]) -> Result<Vec<Value>, Problem> {
     let now = Timestamp(request.api.replica.wall_ms()).rfc3339();
     let mut found = Vec::new();

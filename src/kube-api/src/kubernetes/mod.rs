@@ -62,7 +62,7 @@ use crate::store::cluster_kinds;
 use crate::write::admission::Part;
 use crate::write::admission::reviews::InProgress;
 
-/// The subresources that are served. The table of kinds lists more.
+/// The subresources that are served. The table of built-in kinds in `quilt_objects` also lists some that are not.
 pub const SUBRESOURCES: [&str; 14] = [
     "approval",
     "attach",
@@ -80,7 +80,7 @@ pub const SUBRESOURCES: [&str; 14] = [
     "token",
 ];
 
-/// Whether a kind is served: either its objects are stored, or it has a handler of its own, as the reviews do.
+/// Whether a kind is served: either its objects are stored, or it has a handler of its own, as TokenReview does.
 /// Discovery lists only these kinds.
 #[must_use]
 pub fn serves(kind: &Kind) -> bool {
@@ -136,7 +136,8 @@ impl Objects {
 
         let kind = match request.find_kind(&path).await {
             Ok(kind) => kind,
-            // The search for the kind has brought this replica up to date, so it may know an APIService now.
+            // The failed search for the kind has waited for this replica to catch up with the leader, so look for an
+            // APIService again.
             Err(unknown) => return find_service(request).ok_or(unknown),
         };
 
@@ -191,7 +192,7 @@ pub(crate) async fn serve_anonymous(
 }
 
 async fn document(request: &ClusterRequest, target: Target) -> Result<Response<Body>, Problem> {
-    // The documents are the same for everyone, but the cluster must be visible to the client.
+    // The documents are the same for every client. Read the state anyway, to check that the client may see the cluster.
     request.view(ReadAt::Any).await?;
 
     if let Some(response) = Box::pin(aggregation::document(request, &target)).await? {
@@ -287,8 +288,8 @@ async fn receive_and_run(
         let response = run_verb(request, subresource.clone(), verb, method.clone(), body.clone()).await;
         match (response, again) {
             (Err(problem), Some(mut again)) if is_refusal(&problem) && starts < STARTS_MAX => {
-                // Check whether the definition has changed, and if so run the verb again. The client may have seen a
-                // newer definition on another replica, under which the request is valid.
+                // Check whether the CustomResourceDefinition has changed, and if so run the verb again. The client may
+                // have seen a newer definition on another replica, under which the request is valid.
                 match Box::pin(again.has_current_kind()).await {
                     Ok(true) if !problem.is_retried() => return Ok(with_deprecation(&again.kind, Err(problem))),
                     Err(unknown) => return Err(if problem.rests_on_state() { unknown } else { problem }),
@@ -305,7 +306,7 @@ async fn receive_and_run(
     }
 }
 
-/// Whether the request itself is the reason for the refusal, and not the load or a failure of the control plane.
+/// Whether `problem` is caused by the request itself, and not by the load or a failure of the control plane.
 fn is_refusal(problem: &Problem) -> bool {
     problem.is_answerable() && (400..429).contains(&problem.code())
 }

@@ -12,8 +12,8 @@ use crate::kubernetes::request::KubeRequest;
 use crate::store::leader::{last_heartbeats, stored_heartbeat};
 use crate::store::{NODES, directory};
 
-/// Returns the Lease if the request asks for that of an agent's node. A kubelet's node gets none, because the kubelet
-/// has to notice that its Lease is missing, and create it.
+/// Returns the Lease if the request asks for the Lease of a node that runs a Quilt agent. No Lease is synthesized for a
+/// node that runs a kubelet, because the kubelet has to notice that its Lease is missing, and create it.
 pub(crate) async fn build_agent_lease(request: &KubeRequest, view: &View) -> Result<Option<Value>, Problem> {
     let api = &request.api;
     let kind = &request.kind;

@@ -16,11 +16,11 @@ use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
 use crate::kubernetes::cluster_request::ClusterRequest;
 
-/// How often the permission is checked even if no stored credential, role or binding behind it has changed, because
-/// credentials also expire.
+/// How often the permission is checked even if none of the stored credentials, roles and bindings that grant it has
+/// changed. This is needed because credentials also expire.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 /// The interval that replaces `CHECK_EVERY` when the credential is about to expire. It is also the pause after a check
-/// that failed without a refusal.
+/// that could not be completed.
 const SOON: Duration = Duration::from_secs(1);
 
 /// Waits until the client may no longer send `request`, and returns the refusal. `authorized` is the result of its

@@ -1,8 +1,8 @@
 //! Decides which requests are answered in protobuf, and transcodes their JSON responses.
 //!
 //! Lists and watches are rendered as protobuf item by item. Every other verb produces JSON, which is transcoded here.
-//! JSON is cheaper for a replica, which stores it, but a client that prefers protobuf saves more than the replica
-//! spends.
+//! JSON would be cheaper for a replica, which stores objects as JSON. But a client that prefers protobuf saves more
+//! work in decoding than the replica spends on transcoding.
 
 use axum::body::Body;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, UPGRADE};

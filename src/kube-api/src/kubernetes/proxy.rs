@@ -151,8 +151,8 @@ async fn pass_on(
 ///
 /// Only a certificate from the cluster's CA proves that a node belongs to the cluster. Any tenant can put the address
 /// of another tenant's agent into a Node, and could ask that agent for the logs of a Pod. So only a few paths are
-/// passed on to a node without such a certificate. They get the cluster as a prefix, so that the agents of other
-/// clusters refuse them.
+/// passed on to a node without such a certificate. These paths get the prefix `/clusters/ID` with this cluster's id, so
+/// that the agents of other clusters refuse them.
 fn check_node(
     node: &KubeletEndpoint,
     named: &ProxyTarget<'_>,
@@ -193,8 +193,8 @@ fn pod_port(pod: &Value, named: &ProxyTarget<'_>) -> Option<u16> {
 
 fn service_port(service: &Value, named: &ProxyTarget<'_>) -> Result<u16, Problem> {
     let no_endpoints = || unreachable(format!("no endpoints available for service {:?}", named.name));
-    // Refuse Services of type ExternalName. Their host may be on the list of addresses that webhooks may use, but
-    // arbitrary requests must not reach it.
+    // Refuse Services of type ExternalName. The control plane may be configured to allow calls of webhooks at the
+    // external host, but arbitrary requests must not reach that host.
     if field::text(service, &["spec", "type"]) == Some("ExternalName") {
         return Err(no_endpoints());
     }

@@ -1,5 +1,5 @@
-//! [`Renderer`]: turns stored records into responses. A record is rendered as the whole object, as a row of a Table or
-//! as metadata only, and encoded as JSON, YAML or protobuf.
+//! [`Renderer`]: turns stored records into responses. A record is rendered in one of three *shapes*: as the whole
+//! object, as a row of a Table or as metadata only. It is encoded as JSON, YAML or protobuf.
 //!
 //! The common case parses nothing. An object without encrypted fields is sent as a constant prefix with its
 //! `apiVersion` and `kind`, followed by the stored bytes. Its other shapes are also written directly from those bytes.
@@ -41,7 +41,8 @@ pub(crate) struct Renderer {
     /// For custom resources: an object that was written after this revision already conforms to the current schema, and
     /// can be sent as it is stored.
     schema_since: u64,
-    /// Recognises stored objects that lack a field which responses always have.
+    /// Recognises stored objects that lack a field which responses must always have. Such objects cannot be sent as
+    /// they are stored.
     missing: &'static Missing,
     /// Builds the rows of a Table from stored bytes. `None` for other shapes.
     projection: Option<Arc<Projection>>,

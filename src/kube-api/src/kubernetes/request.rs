@@ -86,8 +86,8 @@ impl KubeRequest {
     /// Commits the transaction that `plan` builds from a snapshot of the state. `plan` is called again if another write
     /// interferes.
     ///
-    /// The first attempt uses the authorization from before the body was read. Every later attempt authorizes the
-    /// request again. The transaction requires that the credential is still valid.
+    /// The first attempt reuses the authorization that was made before the request's body was read. Every later attempt
+    /// authorizes the request again. The transaction requires that the credential is still valid.
     pub(crate) async fn write<T: Send>(
         &self,
         dry_run: DryRun,
@@ -96,8 +96,8 @@ impl KubeRequest {
         let until = Instant::now() + self.deadline;
         let turn = Mutex::new(self.take_quota_turn(until).await);
         let attempts = Attempts::of_request(&self.api.writer, self.credentials.audit_event().clone(), self.sent());
-        // A server-side apply must fail if a conversion that only serves to update `managedFields` fails, because the
-        // owners of the fields decide whether the apply is a conflict.
+        // Some calls of the conversion webhook only serve to update `managedFields`. If such a call fails, a
+        // server-side apply must fail too, because `managedFields` decides whether the apply is a conflict.
         let converted = self.conversion_hook().map(|hook| attempts.converted_kind(hook, self.is_apply()));
 
         let mut known = self.authorized.clone();
@@ -128,7 +128,8 @@ impl KubeRequest {
 
             let planned = plan(&write, view);
             if let Err(unanswered) = attempts.require_complete() {
-                // The turn is given up, so that other requests do not wait for this one's webhooks.
+                // An admission or conversion webhook has to be called first. Give up the turn, so that other requests
+                // do not wait for that call.
                 *turn.lock() = None;
                 return Err(unanswered);
             }
@@ -146,8 +147,8 @@ impl KubeRequest {
                 break outcome;
             }
 
-            // Every attempt lost against other writers. If the namespace has quotas, which they may all be charging,
-            // wait for the turn and try again.
+            // Every attempt has conflicted with other writes. If the namespace has quotas, those writes may all be
+            // charging the same quota, so wait for the turn and try again.
             let Some(taken) = self.take_quota_turn(attempts.extend(until)).await else { break outcome };
             *turn.lock() = Some(taken);
         };
@@ -181,8 +182,8 @@ impl KubeRequest {
         Ok(Box::pin(reviewed).await?.answer)
     }
 
-    /// Waits for this request's turn, if it may create an object in a namespace with quotas. A request that names its
-    /// object seldom competes with others, and takes no turn.
+    /// Waits for this request's turn, if it may create an object in a namespace with quotas. A request whose path names
+    /// an object seldom competes with others, and takes no turn.
     async fn take_quota_turn(&self, until: Instant) -> Option<OwnedMutexGuard<()>> {
         if !self.name.is_empty() {
             return None;

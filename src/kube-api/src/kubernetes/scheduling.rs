@@ -1,6 +1,6 @@
 //! `GET /quilt/scheduling?namespace=N&pod=NAME`: asks the scheduler why each node does not take a pending Pod. The
-//! Pod's condition only counts the reasons. The answer names nodes, so the caller needs the permissions to get the Pod
-//! and to list Nodes.
+//! Pod's condition `PodScheduled` only says how many nodes fail for each reason. This answer names the nodes, so the
+//! caller needs the permissions to get the Pod and to list Nodes.
 
 use axum::body::Body;
 use http::{Response, StatusCode};

@@ -1,5 +1,8 @@
 //! The routes of the web console that need a credential: login, logout, and the list of clusters. `quilt_api_types::console`
 //! has the protocol.
+//!
+//! A login exchanges a key, or a login at an OpenID Connect issuer, for a *console token*, which is stored in the
+//! replicated state and expires.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,12 +36,12 @@ const CLUSTERS_PATH: &str = "/api/console/clusters";
 const LOGIN_BYTES_MAX: usize = 16 << 10;
 /// How long to wait for a leader before a credential is checked against this replica's own state.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the leader looks for outdated tokens even if its configuration has not changed, since another replica may
-/// have issued one under the old configuration.
+/// How often the leader looks for outdated console tokens even if its configuration of OpenID Connect issuers has not
+/// changed. Another replica may still have the old configuration, and have issued a token under it.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The routes. `cluster-tests/neighbours/console.txt` is generated from this table, and the test of noisy neighbours
-/// needs a case for each route.
+/// The routes. `cluster-tests/neighbours/console.txt` is generated from this table. The test of noisy neighbours, which
+/// checks that one tenant cannot slow down another, needs a case for each route in that file.
 const ROUTES: [(&str, &str, Action); 4] = [
     ("POST", SESSION_PATH, Action::LogIn),
     ("GET", SESSION_PATH, Action::ShowSession),
@@ -72,7 +75,8 @@ impl Api {
         self.requests.traffic.lock().clone()
     }
 
-    /// While this replica leads, deletes the tokens of users whose issuer was changed or removed. Never returns.
+    /// While this replica leads, deletes the console tokens of users whose OpenID Connect issuer was changed or
+    /// removed. Never returns.
     pub async fn end_outdated_console_tokens(self: Arc<Self>) {
         let mut swept = Vec::new();
         let mut next = Instant::now();
@@ -146,8 +150,8 @@ struct ConsoleRequest<'a> {
 }
 
 impl ConsoleRequest<'_> {
-    /// Authenticates the sender, and returns it with the view that has accepted it. Without a leader, a view that may
-    /// be stale is used, so that users can still see the status of the control plane.
+    /// Authenticates the sender. Also returns the view of the replicated state in which its credential was accepted.
+    /// Without a leader, a view that may be stale is used, so that users can still see the status of the control plane.
     async fn authenticate(&self) -> Result<(Authenticated, View), Problem> {
         let Api { replica, options, store, .. } = self.api;
         if self.bearer.is_empty() {
@@ -269,7 +273,8 @@ impl ConsoleRequest<'_> {
     }
 
     async fn list_clusters(&self) -> Result<Clusters, Problem> {
-        // This read fails without a leader, so names are not shown to a credential that only a stale view accepts.
+        // This read fails without a leader. That is intended: the names of clusters must not be shown for a credential
+        // that only a stale view accepts.
         let view = self.api.replica.read(Consistency::Linearizable, self.api.options.deadline).await?;
         let identity = self.identify(&self.authenticate().await?.0);
         let permit = self.count(&identity, Class::List).await?;

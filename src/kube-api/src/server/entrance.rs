@@ -1,6 +1,6 @@
 //! The steps before the work of any request on a Kubernetes path: authenticate, authorize, count against the rate
 //! limits, and wait for a *seat*, which is a slot for concurrent work. A new [`Target`] does not compile until
-//! [`find_rule`] says who may ask for it, and how it counts.
+//! [`find_rule`] says which permission it needs, and against which rate limit it counts.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::{self, Objects, limited, metrics, scheduling};
 use crate::store::NODES;
 
-/// The permission that a request needs, and how it counts.
+/// The permission that a request needs, and the rate limit against which it counts.
 #[derive(Default)]
 struct EntranceRule {
     /// The permission that is needed. Without it, a role has to allow the path itself.

@@ -1,6 +1,6 @@
-//! [`Server`]: the entry point of all HTTP requests. It passes each through the gate, which limits its memory and CPU
-//! time, to a mounted router or the Kubernetes API. It also adds the audit id, and closes the connection instead of
-//! responding if the outcome of a write is unknown.
+//! [`Server`]: the entry point of all HTTP requests. Each request runs in the *gate*, the component that limits its
+//! memory and CPU time, and is served by a [`Mount`] or by the Kubernetes API. The server also adds the header
+//! `Audit-Id`, and closes the connection instead of responding if the outcome of a write is unknown.
 
 mod console;
 mod entrance;
@@ -53,7 +53,8 @@ pub struct Server {
     mounts: Arc<[Mount]>,
 }
 
-/// A router beside the Kubernetes API. Requests that are refused before they reach it get the errors of the Quilt API.
+/// A router for paths outside of the Kubernetes API. If a request for such a path is refused before it reaches the
+/// router, the error has the format of the Quilt API.
 pub struct Mount {
     /// Whether the router serves a path.
     pub serves: fn(&str) -> bool,
@@ -214,8 +215,8 @@ impl Server {
     }
 }
 
-/// Whether a request is served even if the audit log cannot record it. Health checks and the status show what is wrong,
-/// and a node whose agent is refused would lose its Pods.
+/// Whether a request is served even if the audit log cannot record it. Health checks, metrics and the status are needed
+/// to find out what is wrong. Agents are served because a node whose agent is refused would lose its Pods.
 fn is_always_served(path: &str) -> bool {
     const ALWAYS: [&str; 8] = [
         "/health",

@@ -17,8 +17,8 @@ pub(super) fn choose_id(headers: &HeaderMap, audit_id: Option<&HeaderValue>) -> 
     }
 }
 
-/// Creates the span, with the path, which names the object. The query is left out, because it may have the arguments of
-/// a command.
+/// Creates the span, with the request's path, which names the object. The query is left out, because it may have the
+/// arguments of a command that `exec` runs in a container.
 pub(super) fn create_span<B>(id: &TraceId, request: &Request<B>) -> Span {
     let path = hide_credential(clip(request.uri().path()));
     let method = clip(request.method().as_str());

@@ -62,8 +62,8 @@ async fn route_request(
     let query = Query::parse(parts.uri.query())?;
     let parsed = route::parse(parts.uri.path());
 
-    // Probes and the version need no credential at the root. Below `/clusters/{id}` they do, so that an anonymous
-    // client cannot find out which clusters exist.
+    // Health checks and the version need no credential at the root of the API. Below `/clusters/{id}` they do, so that
+    // an anonymous client cannot find out which clusters exist.
     if let Ok(route::Route { cluster: None, target }) = &parsed {
         labels.lock().name_document(target);
         match target {

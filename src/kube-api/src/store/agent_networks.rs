@@ -19,8 +19,8 @@ pub(super) struct AgentNetworks {
 
 /// Returns the number of agents that have a Pod network, and the number that run Pods without one.
 pub(crate) fn count(store: &Store, view: &View, cluster: &str) -> Result<(usize, usize), ReadError> {
-    // All requests share the index, so it must not see uncommitted writes in `view`, such as the earlier parts of a
-    // manifest.
+    // All requests share the index, so it must not see uncommitted writes. `view` may include some, such as those for
+    // the earlier objects of a manifest that is being applied.
     let committed = view.at(view.revision())?;
     store.agent_networks.newest(&committed, cluster, |nodes| (nodes.with_network.len(), nodes.without_network.len()))
 }

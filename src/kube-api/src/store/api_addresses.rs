@@ -77,7 +77,8 @@ impl ApiAddresses {
 }
 
 /// Adds the header `X-Quilt-Replicas`, from which clients learn the other replicas: `1=10.0.0.1:6443,2=,3=10.0.0.3:6443`.
-/// A member that is down has no address there, and clients keep the address that they know. Only local state is read.
+/// A replica that is down is listed without an address, and clients then keep the address that they know for it. Only
+/// local state is read.
 pub(crate) fn add_replicas_header(replica: &Replica, headers: &mut HeaderMap) {
     let mut addresses = BTreeMap::new();
     let read = each_record(&replica.own_view(), |key, record| {

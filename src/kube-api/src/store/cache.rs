@@ -7,7 +7,8 @@ use std::ops::Deref;
 use quick_cache::sync::DefaultLifecycle;
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter, sync};
 
-/// The smallest usual entry of a cache that is limited in bytes. It decides how many evicted keys are remembered.
+/// The smallest usual size of an entry. A cache that is limited in bytes estimates its number of entries from this
+/// size, and that number decides how many evicted keys it remembers.
 const ENTRY_BYTES: usize = 4 << 10;
 
 #[derive(Debug)]

@@ -86,7 +86,8 @@ struct ParsedDefinition {
     kinds: Vec<Arc<Kind>>,
 }
 
-/// Identifies a version of the spec, since many changes of a definition only affect its status.
+/// Identifies a version of a definition's spec. The revision of the definition cannot do that, since many changes
+/// affect only its status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SpecVersion {
     uid: String,
@@ -105,7 +106,8 @@ impl ParsedDefinition {
 
     /// Parses a definition. `before` is the spec of the version that was parsed before this one.
     fn new(record: &Record, before: Option<SpecVersion>) -> Self {
-        // A definition that cannot be read serves nothing. Reading it as an object reports the corruption.
+        // Treat a definition that cannot be parsed as one without kinds. A request for the definition itself reports
+        // the corruption.
         let definition: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         let established = custom::kind::is_established(&definition);
         let kinds = if established { custom::kind::kinds(&definition) } else { Vec::new() };

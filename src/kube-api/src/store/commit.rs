@@ -1,8 +1,9 @@
 //! The path of every write: plan it on a local view, commit the plan as one compare-and-set transaction, and plan again
 //! if another write came first (optimistic concurrency).
 //!
-//! The local view may lag, so a refusal is only returned after it was repeated on a linearizable view. The *compares*
-//! of a transaction are its preconditions.
+//! A *view* is a snapshot of the replicated state, and a *plan* is the transaction that a write builds from it. The
+//! local view may lag, so if planning refuses the write, that refusal is returned only after planning on a linearizable
+//! view has refused it too. The *compares* of a transaction are its preconditions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -121,7 +122,8 @@ impl<T> WriteOutcome<T> {
 /// The most plans that are made for one request before it gives up because other writers keep coming first.
 const PLANS_MAX: usize = 64;
 
-/// A request whose deadline has passed may still read for this long, to find out what the write that came first did.
+/// After its deadline has passed, a request may still wait this long for one last read. That read shows what the
+/// concurrent writes have done that made its transactions fail.
 const LAST_READ: Duration = Duration::from_millis(250);
 
 /// Commits what `plan` decides. `plan` may be called several times, each time with a newer view; `contended` is the

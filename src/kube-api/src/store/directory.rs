@@ -1,7 +1,8 @@
 //! The directory of clusters: one record for each cluster, with its tenant, name and settings. These records are stored
 //! outside of all clusters.
 //!
-//! Another tenant's cluster is looked up as one that does not exist, so no caller can distinguish the two by mistake.
+//! `find_owned` returns the same result for another tenant's cluster as for a cluster that does not exist, so that its
+//! callers cannot reveal the difference by mistake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -68,7 +69,7 @@ impl Cluster {
     }
 }
 
-/// The default range of the Pods of the built-in cluster.
+/// The default address range for the Pods of the built-in cluster, the cluster `default` that every control plane has.
 pub const POD_CIDR: &str = "10.244.0.0/16";
 pub const LOAD_BALANCER_CIDR: &str = "203.0.113.0/24";
 
@@ -157,9 +158,9 @@ pub fn find_owned(view: &View, id: &str, tenant: &str) -> Result<Option<Entry>, 
     Ok(find(view, id)?.filter(|entry| entry.cluster.tenant_id == tenant))
 }
 
-/// Returns the key of a marker record that a new control plane writes. With that record, the control plane connects to
-/// tenants' nodes only in networks that an operator has named. A control plane that an earlier release has created has
-/// no such record, and keeps reaching its nodes.
+/// Returns the key of a marker record that a new control plane writes. If the record exists, the control plane connects
+/// to tenants' nodes only in networks that its operator has allowed. A control plane that an earlier release has
+/// created has no such record, and connects to its nodes without that restriction.
 pub fn restriction_key() -> Option<Key> {
     tenant_range("settings", "", "restricted-node-networks")
 }

@@ -1,8 +1,8 @@
 //! [`Indexes`]: indexes in memory over the records of some kinds, so that the cost of a request about one node does not
 //! depend on the size of the cluster.
 //!
-//! Before each use, the history of the state brings an index up to date; if that history has been compacted, the index
-//! is rebuilt.
+//! Before each use, an index is brought up to date from the history of changes. If the changes that it lacks have been
+//! compacted, the index is rebuilt.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -20,8 +20,8 @@ use crate::store::visit;
 
 /// The number of changes that are read at a time.
 const CHANGES: usize = 4096;
-/// When an index is created, those that have not been used for this long are deleted, and so are those of deleted
-/// clusters.
+/// Indexes that have not been used for this long are deleted whenever another index is created. The indexes of deleted
+/// clusters are deleted at the same time.
 const KEPT_FOR: Duration = Duration::from_secs(600);
 
 /// An index over some records of one cluster.
@@ -62,8 +62,8 @@ struct VersionedIndex<I> {
 
 impl<I: Index + Send + 'static> Indexes<I> {
     /// Builds the index of `cluster` at `place`, usually a worker thread, unless it is built already. In a large
-    /// cluster that takes a second or more, in which a thread that serves connections would answer nothing else. If
-    /// building fails, the next read of the index returns the error.
+    /// cluster, building takes a second or more, and a thread that serves connections could answer nothing else during
+    /// that time. If building fails, the next read of the index returns the error.
     pub async fn build(self: &Arc<Self>, place: Place, view: &View, cluster: &str) {
         let index = self.get_or_create(view, cluster);
         let _building = index.building.lock().await;
@@ -78,8 +78,8 @@ impl<I: Index + Send + 'static> Indexes<I> {
 }
 
 impl<I: Index> Indexes<I> {
-    /// Whether the index of `cluster` is built. This creates no entry, so it may be called for a cluster that a request
-    /// only names.
+    /// Whether the index of `cluster` is built. This adds no entry to `clusters`, so it is safe to call with a cluster
+    /// id from a request that has not been checked yet.
     pub fn is_built(&self, cluster: &str) -> bool {
         let index = self.clusters.lock().get(cluster).map(Arc::clone);
         index.is_some_and(|index| match index.followed.try_lock() {

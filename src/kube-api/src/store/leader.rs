@@ -1,5 +1,5 @@
-//! Sends requests to services that run only on the leader, such as the record of node heartbeats. Retries them while
-//! leadership changes, since a new leader may not have started the service yet.
+//! Sends requests to services that run only on the leader, such as the one that tracks the heartbeats of nodes. Retries
+//! the requests while leadership changes, since a new leader may not have started the service yet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +34,8 @@ pub async fn request_leader<Q: LeaderRequest>(
     }
 }
 
-/// Returns the time of the last heartbeat that changed a Node, in Unix seconds.
+/// Returns the heartbeat time that is stored in a Node's condition `Ready`, in Unix seconds. Only a heartbeat that
+/// changes the Node is stored, so the leader may know a later one.
 pub fn stored_heartbeat(node: &StoredObject) -> Option<u64> {
     let ready = condition::get(&node.value, "Ready")?;
     Timestamp::parse(ready["lastHeartbeatTime"].as_str()?).map(Timestamp::unix_secs)

@@ -60,7 +60,7 @@ pub struct Store {
     pub parsers: Parsers,
     pub subnets: Indexes<Subnets>,
     pub by_uid: ByUid,
-    /// Set if the control plane stands in for a kube-apiserver without controllers.
+    /// Set if the control plane serves only the API, like a kube-apiserver without controllers.
     pub api_only: Option<ApiOnly>,
     agent_networks: Indexes<AgentNetworks>,
     pub(crate) attribute_indexes: AttributeIndexes,

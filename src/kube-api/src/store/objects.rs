@@ -211,7 +211,8 @@ pub fn read_oldest_first(view: &View, prefix: &KeyPrefix) -> Result<Vec<(Key, Re
     Ok(records)
 }
 
-/// Returns the error for a record that is not an object. Such a record is never skipped.
+/// Returns the error for a record that cannot be parsed as an object. Readers return this error instead of skipping the
+/// record.
 pub(crate) fn corrupt(key: &Key, error: &serde_json::Error) -> ReadError {
     ReadError::Storage(format!("{key:?} is not a stored object: {error}"))
 }

@@ -19,8 +19,8 @@ use crate::store::{PODS, WORKLOADS, corrupt};
 /// The Pods of one node, with their placement ids.
 pub type OnNode = Vec<(Key, String)>;
 
-/// A version that changes whenever the Pods of a node change: a new or changed Pod raises `written`, and otherwise a
-/// deleted Pod lowers `count`.
+/// A version that changes whenever the Pods of a node change. A new or changed Pod raises `written`. If Pods are only
+/// deleted, `count` falls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PodsVersion {
     count: usize,
@@ -194,8 +194,8 @@ mod tests {
     use super::*;
     use crate::store::parsed_objects;
 
-    /// Equal versions of a node mean equal Pods on it. Tries every sequence of four writes and deletions of two Pods on
-    /// two nodes, also with an index that is built later.
+    /// If a node has the same `PodsVersion` at two times, it has the same Pods. Tries every sequence of four writes and
+    /// deletions of two Pods on two nodes, also with an index that is built later.
     #[test]
     fn equal_versions_mean_equal_pods() {
         let put = |index: &mut PodsByNode, name: &str, pod: Option<(&str, u64)>| {

@@ -1,5 +1,5 @@
-//! Converts between stored records and Kubernetes objects. The fields that the table of kinds marks as sensitive, such
-//! as the data of a Secret, are *sealed*: stored encrypted, beside the rest of the object.
+//! Converts between stored records and Kubernetes objects. The fields that a kind's schema marks as sensitive, such as
+//! the data of a Secret, are *sealed*: stored encrypted, beside the rest of the object.
 
 use bytes::Bytes;
 use quilt_objects::codec::always_written;

@@ -2,6 +2,8 @@
 //! (AES-256-GCM), and the data key with the *root key* (`RootKey`), which all replicas have. Log, state, snapshots and
 //! backups only contain the result.
 //!
+//! So that the root key can be rotated, a `RootKey` holds a list of keys. Only the first, the *current key*, encrypts.
+//!
 //! Format: a version byte, then nonce and encrypted data key, then nonce and ciphertext. The identity of the object is
 //! the associated data, so that the secrets of one object cannot be moved into another.
 
@@ -33,7 +35,7 @@ pub enum SealError {
 }
 
 /// Encrypts `plain` for the object that `bound_to` identifies, with the current key. Records that contain the result
-/// must be listed in `control_plane/reseal.rs`.
+/// must be listed in `control_plane/reseal.rs`, which encrypts them again when the root key is rotated.
 ///
 /// # Errors
 /// [`SealError::Seal`].

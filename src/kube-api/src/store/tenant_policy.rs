@@ -1,5 +1,6 @@
-//! [`TenantPolicy`]: the operator's settings for a tenant. They are its *budget*, which limits what it may store and
-//! how many requests it may send, and the Pod Security level that its Pods must meet.
+//! [`TenantPolicy`]: the settings that the control plane's operator makes for a tenant. They are the tenant's *budget*,
+//! which limits what it may store and how many requests it may send, and the Pod Security level that its Pods must
+//! meet.
 
 use quilt_api_types::tenants::{Budget, PodSecurityLevel, UNLIMITED};
 use quilt_proto::Key;
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::{tenant_range, typed_record};
 
-/// Id and name of the built-in tenant.
+/// Id and name of the built-in tenant, which every control plane has from its first start.
 pub const BUILT_IN_TENANT: &str = "default";
 /// Resource of the [`TenantPolicy`] records, which are named by the id of their tenant.
 pub const POLICIES: &str = "tenantpolicies";
@@ -25,7 +26,8 @@ const DEFAULT_BUDGET: Budget = Budget {
     backup_bytes: Some(100 << 30),
 };
 
-/// The built-in tenant is often the only one, so it gets what a large Kubernetes cluster with its etcd holds.
+/// The built-in tenant is often the only tenant, so its budget is as much as the etcd of a large Kubernetes cluster
+/// holds.
 const BUILT_IN_BUDGET: Budget = Budget {
     bytes: Some(2 << 30),
     objects: Some(1_000_000),

@@ -83,6 +83,7 @@ fn find<K: IndexedKind>(
     let Some(key) = indexes.newest(view, cluster, |uids| uids.keys.get(uid).cloned())? else { return Ok(None) };
     let object = view.get(&key)?.map(|record| parse(&key, &record)).transpose()?;
 
-    // The index may be newer than the view, in which the name may belong to another object.
+    // Check the uid again: the index may be newer than `view`, and in `view` the same name may belong to another
+    // object.
     Ok(object.filter(|object| object.uid() == uid))
 }

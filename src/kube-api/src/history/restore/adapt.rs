@@ -352,8 +352,8 @@ pub(super) fn is_bound(claim: &Value) -> bool {
     field::text(claim, &["status", "phase"]) == Some("Bound")
 }
 
-/// Returns the volume at `key`, unless its data is being deleted. Adds compares to `draft`, so that the transaction
-/// fails if that deletion begins first.
+/// Returns the volume at `key`, unless its data is being deleted. Adds preconditions to `draft`, the transaction of the
+/// restore, so that it fails if the deletion of the data begins before it commits.
 pub(super) fn find_intact_volume(draft: &mut Draft, key: &Key) -> Result<Option<Value>, Problem> {
     let Some((volume, _)) = record(&draft.view, key)?.filter(|(volume, _)| !metadata::is_deleting(volume)) else {
         return Ok(None);
@@ -420,7 +420,8 @@ fn bind_claim(draft: &mut Draft, key: &Key, claim: &mut Value) -> Result<(bool, 
     Ok((false, was_bound.then_some(Note::GetsEmptyVolume)))
 }
 
-/// Whether the load balancer of a Service has an address of the cluster's pool that no Service holds.
+/// Whether the load balancer address of a Service lies in the cluster's range for load balancers, and no Service has
+/// that address now.
 pub(super) fn has_free_balancer(view: &View, cluster: &Cluster, service: &Value) -> Result<bool, Problem> {
     let [ingress] = field::items(service, &["status", "loadBalancer", "ingress"]) else { return Ok(false) };
 
@@ -434,8 +435,8 @@ pub(super) fn has_free_balancer(view: &View, cluster: &Cluster, service: &Value)
     }
 }
 
-/// Calls `write` with the object. While that refuses a Service because an address or a node port is not free, removes
-/// that one from the Service, adds a note, and calls it again.
+/// Calls `write` with the object. As long as `write` refuses a Service because an address or a node port is not free,
+/// removes that address or port from the Service, adds a note, and calls `write` again.
 pub(super) fn with_free_addresses<T>(
     key: &Key,
     object: &mut Value,

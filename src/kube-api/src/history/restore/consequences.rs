@@ -3,9 +3,9 @@
 //! *claim* is a PersistentVolumeClaim.
 //!
 //! The history records no causes. A deletion is *proven* to follow from the command in two cases: a StatefulSet has
-//! deleted the PersistentVolumeClaims of the ordinals that the command has scaled away, or an operator has deleted an
-//! object that is related to one which it was finalizing. The undo brings those objects back. Other deletions by an
-//! operator at that time are only *suspected*, and the undo merely names them.
+//! deleted the claims of the ordinals that the command has scaled away, or an operator was finalizing an object that
+//! the command had deleted, and has deleted a related object meanwhile. The undo brings those objects back. Other
+//! deletions by an operator soon after the command are only *suspected*, and the undo merely names them.
 //!
 //! An *operator* here is a program that reacts to the cluster, other than the control plane's own controllers and
 //! nodes.
@@ -37,7 +37,7 @@ const REACTION_MS: u64 = 120_000;
 const ROWS_PER_READ: usize = 4_096;
 const NAME_BYTES_MAX: usize = 253;
 
-/// The most levels of owners above a claim that are checked for who has deleted them.
+/// The most levels of owners above a deleted claim that are searched for an owner that an operator has deleted.
 const OWNERS_MAX: usize = 8;
 
 #[derive(Default)]
@@ -173,7 +173,8 @@ impl ConsequenceSearch<'_> {
             }
 
             let mut claims = sets::find_scaled_claims(&before, key, &old, &new)?;
-            // If the StatefulSet was scaled down further since, a forced undo brings those ordinals back too.
+            // If the StatefulSet was scaled down further after the command, an undo that overrides conflicts brings
+            // those ordinals back too, so add their claims.
             if let Some((present, _)) = self.source.at(self.view.revision())?.get(key)? {
                 for claim in sets::find_scaled_claims(&before, key, &old, &present)? {
                     if sets::is_given_up(self.view, &claim)? {
@@ -382,7 +383,8 @@ impl ConsequenceSearch<'_> {
         Ok(reactions)
     }
 
-    /// Returns the object as it was before the command, if `change` has deleted it, and the undo does not have it yet.
+    /// Returns the object as it was before the command, if `change` has deleted it and it is not yet among the objects
+    /// of the undo.
     fn read_deleted(&self, key: &Key, revision: Revision, change: &Change) -> Result<Option<Value>, Problem> {
         let is_known = self.objects.contains_key(key) || self.found.writes.contains_key(key);
         if change.kind() == ChangeKind::Create || is_known || !rules::is_restored(resource_of(key)) {
@@ -396,8 +398,8 @@ impl ConsequenceSearch<'_> {
         Ok(object.filter(|object| !rules::is_derived(key, object) && !belongs_to_pod(object)))
     }
 
-    /// Whether a deleted object still needs to be brought back. A controller creates its objects again, but a new claim
-    /// lacks the data of the deleted claim.
+    /// Whether a deleted object still needs to be brought back. An object with a controller does not, because the
+    /// controller creates it again. Claims are the exception, because a new claim lacks the data of the deleted claim.
     fn is_still_missing(&self, key: &Key, object: &Value) -> Result<bool, Problem> {
         if resource_of(key) != CLAIMS {
             return Ok(rules::controller(object).is_none() && is_gone(self.view, key)?);

@@ -38,7 +38,8 @@ use crate::write::admission::reviews::Sent;
 const OBJECTS_MAX: usize = 2_000;
 /// The most times that a restore is planned when concurrent writes keep invalidating its plan.
 const PLANS_MAX: usize = 32;
-/// The most claims that one request may switch to other volumes. Each takes several operations of the one transaction.
+/// The most claims that one request may switch to other volumes. All switches of a request must fit into one
+/// transaction, and each takes several operations.
 const SWITCHES_MAX: usize = 500;
 
 /// Parses the id of a plan, `PLANNED-SOURCE-DIGEST`: the revision at which it was made, the revision of its source, and
@@ -379,8 +380,8 @@ async fn commit(
     let guards = grants.into_list().into_iter().chain(receipt.guards(cluster)?);
 
     if is_large {
-        // A restore must not begin if it would exceed the tenant's budget halfway. The budget is checked again after
-        // staging, because the records that store the plan count against it too.
+        // A restore must not begin if it would exceed the tenant's storage budget halfway. The budget is checked again
+        // after staging, because the records that store the plan count against it too.
         let check_budget = || {
             api.budgets
                 .admit(&txn, &|key| view.get(key).ok().flatten())

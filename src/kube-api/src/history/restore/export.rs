@@ -15,7 +15,8 @@ use crate::store::seal::RootKey;
 /// The JSON of an export ends with this, because `items` is its last field.
 const END: &[u8] = b"]}";
 
-/// Exports a cluster from any view, such as the view of a backup. It blocks its thread, and checks no permissions.
+/// Exports a cluster from any view of the replicated state, such as one read from a backup. It blocks its thread, and
+/// checks no permissions.
 ///
 /// # Errors
 /// 404 if there is no such cluster or namespace, 413 if it is too large, 500 if `root` does not decrypt its Secrets.

@@ -51,7 +51,8 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
     replica.while_leading(stop, lead).await;
 }
 
-/// Finds and advances staged restores. It remembers enough to read nothing while no restore runs.
+/// Finds and advances staged restores. It remembers which clusters have no pieces, so that it need not read them again
+/// while no restore runs.
 #[derive(Default)]
 pub struct Finisher {
     /// The revision at which `clusters` was listed.
@@ -68,8 +69,8 @@ impl Finisher {
     async fn finish_restores(&mut self, writer: &Arc<Writer>) {
         let mut turns = BatchTurns::default();
         let mut batches = FuturesUnordered::new();
-        // Delay the first check: it reads every cluster, and would compete with the requests that have waited for a
-        // leader.
+        // Delay the first check for staged restores: it reads every cluster, and would compete with the requests that
+        // have waited for this leader's election.
         let mut next_check = Instant::now() + CHECK_INTERVAL;
 
         loop {
@@ -102,8 +103,8 @@ impl Finisher {
         }
     }
 
-    /// Proposes one transaction for each cluster that needs one, and returns whether any did. `now_ms` is the time of
-    /// the replicated clock.
+    /// Proposes one transaction for each cluster that needs one, and returns whether any was proposed. `now_ms` is the
+    /// time by the clock that is part of the replicated state.
     ///
     /// # Errors
     /// The state cannot be read.
@@ -257,7 +258,8 @@ async fn plan_batch(
     Ok(draft.into_txn(&running.receipt.author))
 }
 
-/// Adds one step to `draft`, after checking that its object is still as the plan saw it.
+/// Adds one step to the transaction `draft`, after checking that the step's object is still as it was when the restore
+/// was planned.
 fn plan_step(
     draft: &mut Draft,
     attempts: &Attempts,

@@ -1,5 +1,8 @@
 //! A three-way merge of JSON objects: applies the difference between two versions of an object to a third version. An
-//! undo uses it to keep the changes that others have made since the undone command.
+//! undo of earlier writes uses it to keep the changes that others have made since those writes.
+//!
+//! The two versions are called `old` and `new`, and the third `own`. The two *sides* of the merge are the change from
+//! `old` to `new`, and the change from `old` to `own`.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,8 +1,9 @@
 //! The routes `/quilt/restore` and `/quilt/export`.
 //!
-//! An undo, a restore from a backup and a clone are the same request with different *sources*: the history, or objects
-//! that the client sends. Each selects objects in its source, and writes them at new revisions, with the same
-//! authorization and admission as if its caller had written them (decision 59).
+//! An undo of earlier writes, a restore from a backup and a clone of a cluster are all the same request, with different
+//! *sources*: the cluster's history, or objects that the client sends. The request selects objects in its source, and
+//! writes them at new revisions, with the same authorization and admission as if its caller had written them (decision
+//! 59).
 //!
 //! Read the modules in the order of a request: `execute` parses it, `select` or `undo` chooses the objects, and `plan`
 //! builds the transaction. A restore that is too large for one transaction is stored by `staged`, and the leader
@@ -92,7 +93,8 @@ async fn restore(mut request: ClusterRequest, body: Body, permit: &Permit) -> Re
     let api = Arc::clone(&request.api);
     let audit_event = request.credentials.audit_event().clone();
 
-    // A caller who sends objects chooses their uids, which no other write allows. So it needs a permission of its own.
+    // A caller who sends objects chooses their uids, which no other write allows. So sending objects needs a separate
+    // permission.
     let sending = Attributes::path("post", "/quilt/restore");
     let may_send = authz::check(&api.writer.authorizer, &view, &caller.cluster, &caller.identity, &sending).map(drop);
     let bytes = api.read_body(body, if may_send.is_ok() { BYTES_MAX } else { SMALL_BYTES_MAX }).await;

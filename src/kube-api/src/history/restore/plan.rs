@@ -85,15 +85,15 @@ pub(super) struct RestorePlan {
     pub(super) steps: Vec<Step>,
     /// Whether a claim gets another volume. Such a switch has no steps, since it has to be one transaction.
     pub(super) has_switch: bool,
-    /// The compares that keep the caller's permissions valid.
+    /// The preconditions that the records which grant the caller's permissions are unchanged at the commit.
     pub(super) grants: Compares,
     /// A digest of what is written and what is overwritten, to compare the plan with its dry run. It is an HMAC,
     /// because the objects may be Secrets.
     pub(super) digest: hmac::Context,
 }
 
-/// Plans a restore. With `defer`, if objects are refused only because their webhooks are down, and the restore brings
-/// those webhooks back, it is planned a second time without these objects.
+/// Plans a restore. If the request has `defer`, objects are refused only because their webhooks are down, and the
+/// restore brings those webhooks back, then the restore is planned a second time without the refused objects.
 pub(super) fn plan(task: &RestoreTask, view: &View, authorized: &Authorized) -> Result<RestorePlan, Problem> {
     let first = plan_without(task, view, authorized, WaitingObjects::default())?;
     if !task.defer || first.waiting.refused == 0 || first.waiting.refused < first.plan.refused {
@@ -328,8 +328,8 @@ impl Planner<'_> {
         plan(self, &write, key, object)
     }
 
-    /// Records that an object was refused. Fails if the state can no longer be read, since the object is then not
-    /// to blame.
+    /// Records that an object was refused. Fails instead if the replicated state can no longer be read, since `problem`
+    /// is then not caused by the object.
     fn record_refusal(&mut self, key: &Key, problem: Problem) -> Result<(), Problem> {
         self.reader.view.check_readable(&self.reader.authorized.cluster.id)?;
 

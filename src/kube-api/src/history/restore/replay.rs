@@ -28,7 +28,7 @@ use crate::write::metadata;
 /// The most conflicts that are listed for one object.
 const CONFLICTS_MAX: usize = 100;
 /// The most writes of one step that are searched for the cause of a conflict. In a longer step, the last write is
-/// blamed.
+/// reported as the cause.
 const BLAMED_WRITES_MAX: usize = 2_000;
 
 /// The result of replaying the writes of one object.
@@ -72,8 +72,8 @@ struct ReplayStep<'a> {
 }
 
 impl ReplayStep<'_> {
-    /// Whether the object stays the same one even if it gets another uid. A restore, and the switch of a claim to
-    /// another volume, replace an object in one transaction.
+    /// Whether the object counts as the same object after this step, even if it gets another uid. That is so for a
+    /// restore, and for a request that gives a claim another volume: both replace an object in one transaction.
     fn keeps_identity(&self) -> bool {
         self.role == WriteRole::Restore || (self.role == WriteRole::Person && self.writes.len() > 1)
     }
@@ -185,8 +185,8 @@ fn replay_steps(versions: &VersionReader<'_>, after: Revision, steps: &[ReplaySt
             let conflict = replay_step(&mut own, versions.key, step, old.as_ref(), new.as_ref())?;
             if let Some(what) = conflict {
                 replacer = old.is_none().then_some(step.role);
-                // A controller creates an empty claim in place of a missing one. That is no conflict: repairing it is
-                // the purpose of the undo.
+                // A controller creates an empty claim in place of a missing one. That is no conflict: the purpose of
+                // the undo is to give the claim its former volume again.
                 if !is_claim || replacer != Some(WriteRole::Automatic) {
                     let culprit = find_culprit(versions, step, before, &what)?;
                     replayed.conflicts.push(describe_conflict(culprit, &what));
@@ -258,7 +258,7 @@ fn describe_conflict(write: Option<&(Revision, Change)>, what: &str) -> String {
 /// One version of an object, reduced to the parts that a replay compares and merges.
 #[derive(Clone)]
 struct ReducedVersion {
-    /// The rest of the object is as it was at this revision.
+    /// The revision from which the parts of the object that this struct omits are read.
     at: Revision,
     uid: Option<Value>,
     /// The part that users and controllers write, without the status and without what all versions have in common.

@@ -143,8 +143,8 @@ pub(super) fn is_default_account(key: &Key) -> bool {
     resource_of(key) == ACCOUNTS && key.parts().name == SERVICE_ACCOUNT
 }
 
-/// Whether pruning deletes this object. It spares the objects that every cluster has, and those that a controller
-/// deletes when they are due.
+/// Whether pruning deletes this object. Pruning keeps the objects that every cluster has, and leaves the deletion of
+/// provisioned volumes and of objects with a controller to their controllers.
 pub(super) fn is_pruned(key: &Key, object: &Value) -> bool {
     let place = (key.parts().namespace, key.parts().name);
 

@@ -120,8 +120,8 @@ impl CallerAccess<'_> {
             Ok::<_, Problem>(may_list || (is_known && self.may(&attributes("get", scope, parts.name))?))
         };
 
-        // A role in a namespace gives no access to an earlier namespace of the same name. That check reads the
-        // Namespace, so it comes last.
+        // A role in a namespace gives no access to an earlier namespace of the same name. Checking whether the object
+        // was in such an earlier namespace needs a read of the Namespace, so it comes last.
         allowance::charge_step()?;
         if may_read_in("")? {
             return Ok(true);
@@ -148,7 +148,7 @@ pub(super) enum ObjectContent {
     InSource,
     /// The object is the version that was stored at this revision.
     At(Revision),
-    /// An undo has merged the object from several versions.
+    /// The object was merged from several versions, to undo some of its writes and keep the later ones.
     Merged(Value),
 }
 
@@ -465,8 +465,8 @@ pub(super) fn map_dependents(source: &ObjectSource, roots: &[Key]) -> Result<Has
     Ok(dependents)
 }
 
-/// Lists the objects that are deleted with `root`, claims first. Objects that controllers have made for owners that are
-/// deleted too are left out, unless they are claims.
+/// Lists the objects that are deleted with `root`, claims first. An object is left out if a controller has made it and
+/// its owners are deleted too, unless it is a claim.
 ///
 /// `dependents` comes from [`map_dependents`], and `surplus` holds the other objects that the restore deletes.
 pub(super) fn list_contents(

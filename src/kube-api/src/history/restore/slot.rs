@@ -12,8 +12,8 @@ use serde_json::Value;
 use crate::http::problem::Problem;
 use crate::kubernetes::context::Api;
 
-/// A request of up to this size needs no slot. Any other request may have a body of this size too, so the ordinary
-/// request limits are enough for such restores.
+/// A request of up to this size needs no slot. Any other API request may have a body of this size too, so the limits on
+/// ordinary requests are enough for such restores.
 const FREE_BYTES: usize = 3 << 20;
 /// Ordinary objects take about 16 times their text once they are parsed.
 const FREE_PARSED_BYTES: usize = 16 * FREE_BYTES;

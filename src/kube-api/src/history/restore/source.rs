@@ -286,7 +286,8 @@ impl ObjectSource {
 
     /// Returns the object at `key` and its size, unless it is being deleted or is never restored.
     pub(super) fn restorable(&self, key: &Key) -> Result<Option<(Value, ObjectsSize)>, Problem> {
-        // Most objects of a large cluster are Pods with a controller, so they are recognised without parsing.
+        // Most objects of a large cluster are Pods with a controller. These are never restored, so recognise them
+        // without parsing.
         if let (PODS, Objects::Stored(view, _)) = (resource_of(key), &self.objects)
             && view.get(key)?.is_some_and(|record| store::contains(&record.value, br#""controller":true"#))
         {
@@ -294,7 +295,7 @@ impl ObjectSource {
         }
 
         let Some((object, size)) = self.get(key)? else { return Ok(None) };
-        // A controller writes the Endpoints of a Service with a selector.
+        // The Endpoints of a Service with a selector are not restored, because a controller writes them.
         if resource_of(key) == ("", "endpoints")
             && let Some(service) = store::SERVICES.key(&self.cluster, key.parts().namespace, key.parts().name)
             && let Some((service, _)) = self.get(&service)?

@@ -37,8 +37,8 @@ const RUNNING: &str = "running";
 
 /// How long a repeated request gets the answer of the first one.
 const RECEIPT_TTL_MS: u64 = 3_600_000;
-/// A batch ends after this many steps or bytes. Objects that must directly follow their owner are still added, up to
-/// the size of a transaction.
+/// A batch ends after this many steps or bytes. Steps with `follows_at_once` are still added, up to the size limit of a
+/// transaction.
 const BATCH_STEPS: usize = 250;
 const BATCH_BYTES: usize = 1 << 20;
 const PIECE_BYTES: usize = 512 << 10;
@@ -54,14 +54,15 @@ pub(super) struct Step {
     pub(super) seen: Option<String>,
     /// The object to write. It is kept as text, which takes a fraction of the memory of a parsed value.
     object: Box<RawValue>,
-    /// Whether this step must be in the same batch as the step before it, so that no controller creates another object
-    /// in its place meanwhile.
+    /// Whether this step must be in the same batch as the step before it, such as the creation of the object's owner.
+    /// Otherwise a controller could create another object in this object's place between the two batches.
     #[serde(skip)]
     follows_at_once: bool,
     /// Whether controllers may delete the object before this step is written, because its Namespace,
     /// CustomResourceDefinition or owner is being deleted.
     pub(super) is_endangered: bool,
-    /// Whether an update undoes a change of the finalizers. Otherwise they stay as they are.
+    /// Whether this step is an update that undoes a change of the finalizers. If not, an update keeps the object's
+    /// current finalizers.
     #[serde(default)]
     pub(super) sets_finalizers: bool,
 }

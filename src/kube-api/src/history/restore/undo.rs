@@ -24,10 +24,10 @@ use crate::store::record;
 
 /// The most conflicts that are listed.
 const CONFLICTS_MAX: usize = 1_000;
-/// The most notes about deletions that probably have nothing to do with the command.
+/// The most notes about deletions that followed the command in time, but probably were not caused by it.
 const SUSPICIONS_MAX: usize = 20;
-/// A write of another object can change the status of these resources as a side effect, even if its user has no
-/// permission for them.
+/// A write of another object can change the status of these resources as a side effect, even if the writing user has no
+/// permission for these resources.
 const CHARGED: [Resource<'_>; 2] = [("", "resourcequotas"), ("policy", "poddisruptionbudgets")];
 
 /// A request to undo one command.
@@ -317,7 +317,8 @@ impl Findings {
     }
 }
 
-/// Finds the objects that were deleted together with those that come back, each with its cascade.
+/// Finds the objects that were deleted together with those of `objects` that the undo brings back, each with its
+/// cascade.
 fn find_cascades(source: &ObjectSource, objects: &BTreeMap<Key, Replayed>) -> Result<BTreeMap<Key, Cascade>, Problem> {
     // The owners of one namespace are looked up together, so that the namespace is read once.
     let mut groups = BTreeMap::<(Option<&Key>, &str), Vec<(&Key, Cascade)>>::new();

@@ -17,7 +17,8 @@ const OBJECTS_MAX: usize = 500;
 #[derive(Default)]
 pub(super) struct WaitingObjects {
     pub(super) objects: BTreeSet<Key>,
-    /// How many of the objects were refused themselves. The others only depend on a refused one.
+    /// How many of the objects were refused because their own webhook failed. The other objects only depend on a
+    /// refused object.
     pub(super) refused: usize,
     /// The names of the webhooks that could not be called.
     webhooks: BTreeSet<String>,
@@ -33,8 +34,8 @@ impl WaitingObjects {
         }
     }
 
-    /// Whether writing the objects `written` may bring back all of the webhooks: for each, they include its
-    /// configuration, or an object in the namespace of its Service.
+    /// Whether writing the objects `written` may bring back all of the failed webhooks. That is so if, for each
+    /// webhook, `written` includes its configuration or an object in the namespace of its Service.
     pub(super) fn is_helped_by(&self, view: &View, cluster: &str, written: &BTreeSet<Key>) -> Result<bool, Problem> {
         let namespaces: BTreeSet<&str> = written.iter().map(|key| key.parts().namespace).collect();
 

@@ -1,8 +1,9 @@
 //! Descriptions of Kubernetes' types, for OpenAPI and `kubectl explain`.
 //!
 //! The texts are by the Kubernetes Authors, under Apache-2.0. A test writes them into `texts.json` from the schemas of
-//! the crate `k8s-openapi`, which takes too long to compile for the program to depend on it. The types have the same
-//! names as in the table of kinds, which holds their structure. Nothing is loaded until a client asks for OpenAPI.
+//! the crate `k8s-openapi`. Only the test depends on that crate, because it takes too long to compile. The types have
+//! the same names as in the table of built-in kinds in `quilt_objects`, which holds their structure. Nothing is loaded
+//! until a client asks for OpenAPI.
 
 #[cfg(test)]
 mod tests;

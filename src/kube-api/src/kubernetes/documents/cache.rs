@@ -1,4 +1,4 @@
-//! [`Cache`]: keeps generated documents and their parts, up to a number of bytes.
+//! [`Cache`]: keeps generated discovery and OpenAPI documents and their parts, up to a number of bytes.
 //!
 //! Each value has a *stamp*, which identifies the data that it was made from. A value with another stamp than the
 //! wanted one is made again.
@@ -29,7 +29,8 @@ pub(super) struct Cache<V> {
     values: cache::Cache<Name, (u64, V, usize)>,
     /// Returns the size of a value.
     bytes: fn(&V) -> usize,
-    /// The permits to make a value. A tenant makes one at a time, which limits its use of CPUs and memory.
+    /// The permits to make a value. Each tenant gets one permit at a time, which limits the tenant's use of CPUs and
+    /// memory.
     turns: Arc<Pool>,
 }
 
@@ -61,7 +62,7 @@ impl<V: Clone + Send + Sync + 'static> Cache<V> {
         }
 
         let turn = self.turns.take(&crate::gate::holder(), 1).await;
-        // Another request may have made it in the meantime.
+        // Look again: another request may have made the value while this one waited for the permit.
         if let Some(value) = self.find(&name, stamp) {
             return Ok(value);
         }

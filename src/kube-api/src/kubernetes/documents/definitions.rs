@@ -1,7 +1,7 @@
 //! [`ServedKinds`]: the kinds that discovery and OpenAPI describe. They are the built-in kinds, and the kinds of the
 //! cluster's CustomResourceDefinitions, here called *definitions*.
 //!
-//! A schema can be one megabyte large, and a cluster can have hundreds of them. So the kinds in the cache have no
+//! A schema can be one megabyte large, and a cluster can have hundreds of them. So kinds are cached without their
 //! schemas, and only one definition at a time is parsed for OpenAPI documents.
 
 use std::collections::hash_map::DefaultHasher;

@@ -122,7 +122,7 @@ impl<'r> ClusterDocuments<'r> {
         &self.request.api.documents
     }
 
-    /// Returns the cluster under which a document is cached. It is empty for clusters without definitions, which all
+    /// Returns the cluster id in the cache key of a document. It is empty for clusters without definitions, which all
     /// share their documents.
     fn cluster(&self) -> &'r str {
         if self.kinds.definitions.is_empty() { "" } else { self.request.cluster.id.as_str() }

@@ -61,7 +61,8 @@ pub(crate) async fn key_set(request: &ClusterRequest) -> Result<Response<Body>, 
 
 async fn keys(request: &ClusterRequest) -> Result<Vec<PublicKey>, Problem> {
     let cluster = request.cluster.id.as_str();
-    // The cluster's first signing key is created on first use, which may be now.
+    // The cluster's first signing key is created on first use. So make a write that creates the key if there is none
+    // yet.
     let accounts = registry().resource("", "v1", "serviceaccounts").expect("the kinds table has it");
     request
         .clone()

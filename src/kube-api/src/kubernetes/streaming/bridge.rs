@@ -2,7 +2,7 @@
 //!
 //! A kubelet passes connections on to its container runtime, and runtimes know neither of the two WebSocket
 //! subprotocols that `kubectl` uses. So, like upstream's API server, the replica terminates the WebSocket itself and
-//! speaks SPDY to the kubelet. Agents know all protocols.
+//! speaks SPDY to the kubelet. Quilt's agents support all of these protocols, and need no translation.
 
 use http::HeaderMap;
 use quilt_streams::{IDLE_TIMEOUT, Wanted, relay, spdy, translate, websocket};

@@ -123,7 +123,8 @@ pub(crate) async fn connect(
     }
 
     let response = own_answer.unwrap_or_else(|| build_switch_response(answer.headers()));
-    // This future also keeps the request's entry in the audit log open.
+    // `lost` completes when the client loses its permission. Until it is dropped, it also keeps the request's entry in
+    // the audit log open.
     let lost = Box::pin(permission::lost(request.common, authorized, at));
     tokio::spawn(async move {
         let _open = open;

@@ -1,5 +1,5 @@
-//! The subresources that need a handler of their own, such as `scale` and `eviction`, and the reviews, which can be
-//! created but are never stored.
+//! The subresources that need a handler of their own, such as `scale` and `eviction`. The reviews, such as TokenReview,
+//! are here too: clients can create them, but they are never stored.
 
 pub(crate) mod binding;
 pub(crate) mod eviction;

@@ -31,7 +31,7 @@ const GROUP: &str = "authentication.k8s.io";
 const TTL_SECS_MIN: i64 = 600;
 /// The validity if the client asks for none.
 const TTL_SECS: i64 = 3600;
-/// The most audiences of a token, which has to fit into a header.
+/// The most audiences of a token. They are limited because the token has to fit into an HTTP header.
 const AUDIENCES_MAX: usize = 32;
 
 fn target() -> Target<'static> {
@@ -72,7 +72,8 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
             None => Binding::to_account(&account),
         };
 
-        // A token must not outlive a short-lived credential that requests it.
+        // If the request is authenticated with a short-lived credential, the new token must not outlive that
+        // credential.
         let secs_left = bound.map_or(TTL_SECS_MAX, |bound| bound.limit_ttl(TTL_SECS_MAX, &request.api.replica));
         let ttl_secs = asked.unsigned_abs().min(TTL_SECS_MAX).min(secs_left);
         let issuer = TokenIssuer::new(&request.api.store, view, cluster)?.within(bound);

@@ -1,4 +1,4 @@
-//! `TokenReview`: a service asks whose a token is, and whether the token is meant for that service.
+//! `TokenReview`: a service asks which user a token belongs to, and whether the token is meant for that service.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -63,8 +63,8 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
 }
 
 impl Api {
-    /// Decides whether a token gives access to a subresource of an agent's own node. It answers in one call what a
-    /// kubelet asks with a `TokenReview` and a `SubjectAccessReview`.
+    /// Decides whether a token gives access to a subresource of the Node `node`, for the agent that runs on that node.
+    /// It answers in one call what a kubelet asks with a `TokenReview` and a `SubjectAccessReview`.
     ///
     /// # Errors
     /// The latest state cannot be read.

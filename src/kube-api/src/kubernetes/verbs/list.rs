@@ -28,8 +28,8 @@ use crate::kubernetes::selection::Selection;
 use crate::store::candidates::Candidates;
 use crate::write::conversion::Hook;
 
-/// The most records and bytes of one read. A read blocks its thread, and stays in memory until the client has received
-/// it.
+/// The most records and bytes of one read from the state. They are limited because a read blocks its thread, and its
+/// result stays in memory until the client has received it.
 pub(crate) const PAGE: Limit = Limit { records: 500, bytes: 64 << 10 };
 
 /// The first read of a list is shorter, so that the response begins soon.
@@ -42,8 +42,8 @@ const COUNT_BYTES_MAX: usize = 16 << 20;
 /// A list as YAML has to be in memory as a whole; larger ones are served as JSON only.
 const YAML_BYTES_MAX: usize = 32 << 20;
 
-/// How long a `continue` token is valid after the request that returned it. This is as in Kubernetes, although the
-/// history reaches further back.
+/// How long a `continue` token is valid after the request that returned it. This is the same time as in Kubernetes,
+/// although a replica keeps old revisions for longer.
 const TOKEN_MS: u64 = 300_000;
 
 /// The `continue` token: where the next page starts.
@@ -262,8 +262,8 @@ impl ListReader {
             }
 
             if self.left == Some(0) {
-                // Ask whether any record follows, selected or not. The answer must not depend on an index of the
-                // selectors, which only some replicas have.
+                // Ask whether any record follows, whether the selectors match it or not. Only some replicas have an
+                // index for these selectors, and all replicas must give the same answer.
                 let more = if at + 1 < last { Ok(true) } else { self.candidates.has_records_after(key) };
                 let more = more.map_err(|error| self.read_error(error))?;
                 self.state = if more { ReadState::Full } else { ReadState::End };

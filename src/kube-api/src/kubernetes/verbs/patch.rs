@@ -31,7 +31,8 @@ const MEDIA_TYPES: [&str; 4] = [
 const CUSTOM_MEDIA_TYPES: [&str; 3] =
     ["application/json-patch+json", "application/merge-patch+json", "application/apply-patch+yaml"];
 
-/// A patch that can be applied again when another write came first.
+/// A parsed patch request. It can be applied repeatedly, because the write is retried if another write changes the
+/// object first.
 pub(crate) struct Patch {
     patch_type: patch::PatchType,
     bytes: Bytes,

@@ -1,10 +1,11 @@
 //! The verb `watch`: sends the current objects if the client asks for them, and then every change. Each event is a line
 //! of JSON or a frame of protobuf.
 //!
-//! A watcher is a cursor over the replica's history. The watchers of one key prefix that have caught up share a *feed*,
-//! which matches each event against their selectors once, and passes it on as a [`Delivery`]; they share its encoding
-//! too. No event is ever dropped: a slow watcher reads on with its own cursor, from the history on disk if need be, and
-//! gets a 410 in the stream once that has been compacted.
+//! A *watcher* reads the replica's history of changes with a cursor. Watchers that have caught up share one *feed* for
+//! each key prefix: a task that matches each event against their selectors once, and passes it on as a [`Delivery`].
+//! These watchers share the event's encoding too. No event is ever dropped: a slow watcher continues with its own
+//! cursor, from the history on disk if need be, and gets a 410 in the stream if the events that it needs have been
+//! compacted.
 
 mod backlog;
 mod change;
@@ -77,8 +78,8 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
     let ((view, authorized), initial) = match options.start {
         WatchStart::State { at, .. } => (request.authorized_view(at).await?, true),
         WatchStart::After(0) => (request.authorized_view(ReadAt::Latest).await?, false),
-        // When history was compacted beyond this version, the 410 is the first event of the stream, as in upstream.
-        // Clients that resume a watch look for it there, and some of them retry for ever on any other error.
+        // If the history was compacted beyond this version, the 410 is the first event of the stream, as in upstream.
+        // Clients that resume a watch expect the 410 as an event, and some of them retry for ever on any other error.
         WatchStart::After(version) => match request.authorized_view(ReadAt::Exact(version)).await {
             Err(expired) if expired.code() == 410 => {
                 let renderer = Renderer::new(request, form, include_object).streaming(request);
@@ -101,7 +102,8 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
     let mut source = ChangeSource::new(feed, interest, from);
 
     let hook = request.conversion_hook();
-    // With a conversion webhook, the selectors apply to what it returns, so the feed cannot match the events.
+    // With a conversion webhook, the selectors apply to the converted objects. The feed sees only the stored objects
+    // and cannot match the events, so this watcher reads with its own cursor.
     if hook.is_some() {
         source.leave_feed();
     }
@@ -304,7 +306,8 @@ impl Watcher {
             }
             Wakeup::Changes(Err(WatchError::Storage(why))) => return Err(Problem::internal(&why)),
             Wakeup::Refused(refusal) if refusal.code() != 404 => return Err(refusal),
-            // The cluster was deleted, or the replica is stopping. The client's next request shows which.
+            // The cluster was deleted, or the replica is stopping. End the stream without an error: the client learns
+            // the reason from its next request.
             Wakeup::Refused(_) | Wakeup::Changes(Err(WatchError::Dropped | WatchError::Stopped)) => {
                 self.state = StreamState::Ended;
             }
@@ -396,7 +399,8 @@ impl Watcher {
                 continue;
             }
 
-            // If the tenant has used up its memory for unsent events, the watcher reads this event again later.
+            // If the tenant has used up its memory for unsent events, move the cursor back, so that the watcher reads
+            // this event again later.
             let Some(change) = self.source.feed.backlog.keep(&event) else {
                 self.source.rewind_to(&event);
                 break;
@@ -418,7 +422,8 @@ impl Watcher {
         }
     }
 
-    /// Sends one page of the initial state, and after the last one the bookmark that ends it.
+    /// Sends one page of the initial state. After the last page, sends the bookmark that marks the end of the initial
+    /// state, if the client has asked for it.
     async fn send_initial(&mut self, mut initial: Box<InitialState>, out: &mut Chunk) -> Result<(), Problem> {
         let InitialState { candidates, after } = &mut *initial;
         let mut page = candidates.page(after.as_ref(), PAGE).await?;

@@ -23,8 +23,8 @@ const LEASE_BYTES_MAX: i64 = 2 << 10;
 const REPORT_REASON: &[u8] = br#""reason":"BudgetExceeded""#;
 /// The resources of receipts: internal records that keep the answer to the request whose transaction writes them.
 const RECEIPTS: [&str; 3] = ["idempotency", "applies", "restores"];
-/// The resources of internal records without which a cluster cannot issue credentials. They are exempt, since a tenant
-/// cannot create more of them.
+/// The resources of internal records without which a cluster cannot issue credentials. They are exempt from the budget,
+/// since a tenant cannot create more of them.
 const SIGNING_KEYS: [&str; 4] = ["issuers", "signingkeys", "clientissuers", "clientauthorities"];
 
 struct KeyedPut<'a> {
@@ -91,8 +91,8 @@ impl<'a> Puts<'a> {
             let key = Key::from_bytes(put.key.clone()).ok()?;
             let exists = compared.binary_search_by(|(key, _)| (*key).cmp(&put.key)).ok().map(|at| compared[at].1);
 
-            // Only the operator changes existing records that belong to no cluster, and no tenant's budget may prevent
-            // that.
+            // An update of a record that belongs to no cluster does not count. Only the control plane's operator makes
+            // such updates, and no tenant's budget may prevent them.
             let counts =
                 !key.cluster().is_empty() || (exists != Some(true) && tenant_of_record(&key, &put.value).is_some());
             let put = KeyedPut { key, put, exists };
@@ -113,8 +113,9 @@ impl<'a> Puts<'a> {
         }
     }
 
-    /// Returns the usage of the clusters whose own record the transaction creates. The first objects of a cluster are
-    /// stored before that record, and count for the tenant only from now on.
+    /// Returns the usage of the clusters that the transaction creates. A cluster is created by writing the record that
+    /// names its tenant. The cluster's first objects are stored before that record, and begin to count for the tenant
+    /// with this transaction.
     pub(super) fn adopted(&self, ledger: &Ledger) -> Amounts {
         let mut sum = Amounts::default();
         let clusters = self.0.iter().filter_map(|put| ledger.clusters.get(listed_cluster(&put.key)?));

@@ -1,9 +1,10 @@
 //! [`Ledger`]: adds up the stored versions of all records, by cluster and by tenant.
 //!
-//! The ledger also follows the records of the *tenant range*, the keys that belong to no cluster. They say which tenant
-//! owns a cluster, and what each tenant's budget is.
+//! The ledger also reads the records of the *tenant range*, the keys that belong to no cluster. They say which tenant
+//! owns a cluster, and what each tenant's *budget*, its limit on stored data, is.
 //!
-//! A tenant's *baseline* is the size in bytes from which the limits on its writes beyond the budget are computed.
+//! A tenant at its budget may still make some writes, such as heartbeats. The limits on those writes are computed from
+//! a size in bytes, the tenant's *baseline*.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{AddAssign, Neg, SubAssign};
@@ -20,8 +21,8 @@ use crate::store::tenant_policy::{BACKUP_ACCOUNTS, POLICIES, TenantPolicy, enfor
 /// The bytes that the store needs for a version and its entry in the change log, besides the value and two copies of
 /// the key.
 const ROW_OVERHEAD_BYTES: usize = 64;
-/// Small versions in history are summed into chunks of up to this size. A chunk counts until its last version is
-/// compacted.
+/// To keep the ledger small, the sizes of small replaced versions are summed into chunks of up to this size. A chunk
+/// counts as used until its last version is compacted.
 pub(super) const HISTORY_CHUNK_BYTES: i64 = 16 << 10;
 
 /// Usage in each dimension that a budget limits.
@@ -97,7 +98,8 @@ pub(super) fn tenant_of_record(key: &Key, value: &[u8]) -> Option<Arc<str>> {
     }
 
     let Owned { tenant_id } = serde_json::from_slice(value).ok()?;
-    // The operator chooses a tenant's name, so the record of the name does not count for the tenant.
+    // A record in `tenantnames` does not count for its tenant, because the control plane's operator chooses a tenant's
+    // name.
     (key.parts().resource != "tenantnames").then(|| tenant_id.into())
 }
 
@@ -107,8 +109,8 @@ struct History(BTreeMap<Revision, i64>);
 
 impl History {
     fn add(&mut self, mut bytes: i64, replaced_at: Revision) {
-        // The changes that the replica applies come in the order of revisions, but the records that it counts after a
-        // start do not.
+        // `replaced_at` may lie before existing chunks: the changes that the replica applies come in the order of
+        // revisions, but the records that it counts after a start do not.
         if let Some((_, later)) = self.0.range_mut(replaced_at..).next() {
             if *later + bytes <= HISTORY_CHUNK_BYTES {
                 *later += bytes;
@@ -217,8 +219,8 @@ impl Ledger {
         Some(&mut cluster.history)
     }
 
-    /// Follows the records that say which tenant owns a cluster, and what a tenant's budget is. `value` is `None` for a
-    /// record that is gone.
+    /// Updates the ledger if `key` is a record that says which tenant owns a cluster, or what a tenant's budget is.
+    /// `value` is `None` for a record that is gone.
     fn read_setting(&mut self, key: &Key, value: Option<&[u8]>) {
         #[derive(Deserialize)]
         struct Named {

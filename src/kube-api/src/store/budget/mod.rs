@@ -1,9 +1,9 @@
 //! [`Budgets`]: counts what each tenant stores, and refuses writes beyond the tenant's budget of bytes, objects, Pods
 //! and clusters.
 //!
-//! Usage is not replicated: every replica derives it from its own state, in the [`ledger`]. The leader checks every
-//! transaction before it proposes it, so the budget binds all writers alike. [`demand`] computes what a transaction
-//! needs, and [`rules`] decides whether the budget has room for that.
+//! Usage is not replicated: every replica derives it from its own state, and keeps the totals in the [`ledger`]. The
+//! leader checks every transaction before it proposes it, so the budget applies to all writers alike. [`demand`]
+//! computes what a transaction needs, and [`rules`] decides whether the budget has room for that.
 
 mod demand;
 mod ledger;
@@ -75,7 +75,7 @@ impl Budgets {
         self.is_counted.borrow().then_some(usage)
     }
 
-    /// Counts a file of a backup for which the budget had no room.
+    /// Counts a file of a volume backup that was refused because the tenant's budget had no room for it.
     pub fn count_refused_backup(&self, tenant: &str) {
         if let Some(account) = self.ledger.lock().tenants.get_mut(tenant) {
             account.backups.refused_files += 1;
@@ -89,8 +89,8 @@ impl Budgets {
     }
 
     /// Returns how many finished Pods a cluster may keep, or `None` if no budget limits them. The finished Pods of a
-    /// tenant may take half of its budget. A cluster gets what the tenant's other clusters leave of this half, but at
-    /// least an equal part.
+    /// tenant may take half of its budget. A cluster gets what the Pods of the tenant's other clusters leave of this
+    /// half, but at least the half divided by the number of the tenant's clusters.
     pub fn finished_pods_share(&self, cluster: &str) -> Option<usize> {
         let ledger = self.ledger.lock();
         // Report no limit while the stored records are still being counted: the tenant's budget may not have been read
@@ -123,8 +123,8 @@ impl Budgets {
         if !ledger.is_enforced {
             return Ok(None);
         }
-        // Allow a transaction with which the operator creates or undeletes this tenant, since the tenant's budget is
-        // only stored by that same transaction.
+        // Allow a transaction with which the control plane's operator creates or undeletes this tenant, since the
+        // tenant's budget is only stored by that same transaction.
         if ledger.tenant(&tenant).name.is_none() && writes_tenant(txn, &tenant) {
             return Ok(None);
         }

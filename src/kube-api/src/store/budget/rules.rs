@@ -1,8 +1,9 @@
 //! Decides whether the budget of a tenant has room for the [`Demand`] of a transaction.
 //!
-//! Creations stop at the budget. Writes that keep objects running, or remove them, may exceed the budget's bytes in two
-//! bounded ways: their history grows at the rate of a [`Reserve`], which is a token bucket, and the objects themselves
-//! grow up to a ceiling.
+//! A tenant's *budget* limits what it stores, including the replaced versions of its objects (their *history*).
+//! Creations are refused at the budget. Writes that keep objects running, or remove them, may exceed the budget's bytes
+//! in two bounded ways: the history grows at the rate of a [`Reserve`], which is a token bucket, and the objects
+//! themselves grow up to a ceiling.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,8 @@ const SHARE_OF_BUDGET: i64 = 8;
 pub(super) const RESERVE_BYTES_MIN: i64 = 2 << 20;
 const REPORTS_BYTES: i64 = 256 << 10;
 const GROWTH_BYTES_MIN: i64 = 256 << 10;
-/// The `Retry-After` of a write for which history has left no room. History is compacted a little at a time.
+/// The `Retry-After` of a write that is refused because history fills the budget. History is compacted a little at a
+/// time, which makes room again.
 const HISTORY_RETRY_SECS: u32 = 15;
 
 /// The limits of a budget that concern the store.
@@ -229,8 +231,8 @@ impl TenantAccount {
         })
     }
 
-    /// Returns the size up to which small updates may make the tenant's objects grow. Updates of plain data have a
-    /// lower ceiling, which leaves room for the status of every Pod.
+    /// Returns the size up to which small updates may make the tenant's objects grow. Updates of plain data, such as
+    /// ConfigMaps, have a lower ceiling, so that room is left for the status of every Pod.
     fn ceiling(&self, baseline: i64, demand: &Demand) -> i64 {
         let share = (baseline / SHARE_OF_BUDGET).max(GROWTH_BYTES_MIN);
         let is_data = demand.draws[Reserve::Other as usize] > 0;

@@ -163,8 +163,9 @@ impl Model {
 }
 
 proptest! {
-    /// After any sequence of changes, the ledger's usage equals a count from scratch. Only small versions in history
-    /// may be counted for longer than they are stored, and not after all history is removed.
+    /// After any sequence of changes, the ledger's usage equals a count from scratch. The one exception is that small
+    /// replaced versions may be counted for longer than they are stored. Once all history is compacted, the two are
+    /// equal again.
     #[test]
     fn kept_usage_equals_a_recount(
         steps in prop::collection::vec((0..12_u8, 0..3_usize, 0..4_usize, 0..9_000_usize), 1..120),

@@ -1,7 +1,8 @@
 //! [`AttributeIndex`]: an inverted index of one label or field of one resource, which speeds up lists with a selector.
 //!
-//! Writes do not update the index. Each lookup first applies the changes since the last one, from the history of the
-//! state. A *term* is one condition of a selector, and the *postings* are the names of the objects for each value.
+//! Writes do not update the index. Each lookup first applies the changes since the previous lookup, from the history of
+//! the state. A *term* is one condition of a selector, the *attribute* is the indexed label or field, and the
+//! *postings* are the names of the objects for each value of the attribute.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -19,7 +20,8 @@ use crate::store::PAGE;
 /// Most keys that one lookup takes from the postings.
 const BATCH_KEYS: usize = 1024;
 
-/// The most changes of the cluster, and the most changed objects, that are read on a thread that serves connections.
+/// The most changes of the cluster, and the most changed objects, that a lookup with `Effort::Inline` reads. Such a
+/// lookup runs on a thread that serves connections.
 const INLINE_CHANGES_MAX: usize = 1024;
 const INLINE_OBJECTS_MAX: usize = 128;
 
@@ -102,7 +104,8 @@ impl AttributeIndex {
             return Ok(());
         }
 
-        // Expired objects are included, since a read at an exact revision shows them.
+        // Scan at an exact revision, which also shows objects whose time to live has passed. The index must include
+        // them, because lists at an exact revision show them too.
         let view = view.at(view.revision())?;
         let mut postings = Postings::default();
         let mut after = None;

@@ -20,8 +20,9 @@ const BYTES_MAX: usize = 256 << 20;
 
 /// An index that was not used for this long is deleted.
 const KEPT_FOR: Duration = Duration::from_secs(600);
-/// After this long without use, an index may be evicted for a new one. Until then, lists with other selectors scan if
-/// there is no room, so that a client that keeps asking for new labels cannot have indexes built all the time.
+/// After this long without use, an index may be evicted for a new one. If there is no room and no index may be evicted,
+/// a list that lacks an index scans its records instead. So a client that keeps asking for new labels cannot make the
+/// replica build indexes all the time.
 const PROTECTED_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]

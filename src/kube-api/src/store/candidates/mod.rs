@@ -2,8 +2,8 @@
 //! label or field instead of a scan. A *term* is one condition of the selector. Decision 49 in `docs/decisions/` gives
 //! the reasons.
 //!
-//! An index only names keys. Their records are read at the revision of the view, and the caller matches them, so a
-//! needless candidate costs time and never changes an answer.
+//! An index only names keys. Their records are read from the list's *view*, its snapshot of the state, and the caller
+//! matches them against the selector. So a needless candidate costs time and never changes an answer.
 
 mod index;
 mod indexes;
@@ -118,7 +118,7 @@ impl Candidates {
     }
 
     fn read_batch(&self, batch: &KeyBatch, after: Option<&Key>, limit: Limit) -> Result<Page, ReadError> {
-        // A view that can no longer be read is an error even without candidates.
+        // Fail if the view can no longer be read, even if the batch is empty and so no record would be read.
         self.view.check_readable(self.prefix.cluster_part())?;
 
         let mut records = Vec::new();
@@ -184,8 +184,9 @@ impl Candidates {
         self.run_on_worker(async move { index.refresh(&view).await }).await.map(drop)
     }
 
-    /// Runs long work on an index on a worker thread. It does not count against the request's limits of memory and CPU
-    /// time, since other requests use the index too. Returns `None` if the process is stopping.
+    /// Runs long `work`, such as building an index, on a worker thread. The work does not count against the request's
+    /// limits of memory and CPU time, since other requests use the index too. Returns `None` if the process is
+    /// stopping.
     async fn run_on_worker<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ReadError>> + Send + 'static,

@@ -21,8 +21,8 @@ use crate::write::ObjectWrite;
 const CONTENTS_MAX: usize = 20;
 
 impl Planner<'_> {
-    /// Plans an object that exists now but not in the restore's source. It is deleted if the request prunes, and
-    /// otherwise kept.
+    /// Plans an object that exists now but not in the restore's source. It is deleted if the request has the option
+    /// `prune`, and otherwise kept.
     #[expect(clippy::needless_pass_by_value, reason = "the signature of a `Visitor`")]
     pub(super) fn prune(&mut self, write: &ObjectWrite<'_>, key: &Key, current: Value) -> Result<(), Problem> {
         if !self.task.prune {
@@ -48,7 +48,7 @@ impl Planner<'_> {
     }
 
     /// Notes which objects and data are deleted together with an object. For an undo, each such object that the command
-    /// has not created is a conflict.
+    /// has not created is a *conflict*: the undo is refused unless it is forced.
     pub(super) fn note_contents(&mut self, key: &Key) -> Result<(), Problem> {
         if matches!(resource_of(key), CLAIMS | VOLUMES) {
             self.notes.push(Note::from("its data may be deleted with it"));

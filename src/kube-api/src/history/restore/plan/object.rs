@@ -6,6 +6,9 @@
 //!
 //! The *source* is the earlier state that the restore brings back. The *digest* is a hash of the plan, by which a
 //! restore checks that it does what its dry run has shown.
+//!
+//! An *undo* is a restore that takes back a group of earlier writes. An object's *fingerprint* is a hash of its uid and
+//! of what users have written, without its status.
 
 use quilt_api_types::restore::Action;
 use quilt_objects::kinds::Kind;
@@ -76,7 +79,8 @@ impl Planner<'_> {
         let lacks_data = self.notes.iter().any(Note::is_missing_data);
         if lacks_data {
             self.findings.add_incomplete(&rules::describe(key), &join_notes(&self.notes));
-            // Clients of release 0.4.0 do not read `incomplete`, only `missed`.
+            // Also count the object in the report's field `missed`, because clients of release 0.4.0 read only that
+            // field, and not `incomplete`.
             if self.task.undo.is_some() {
                 self.findings.missed += 1;
             }
@@ -143,7 +147,7 @@ impl Planner<'_> {
     }
 
     /// Points the object's owner references at the owners that have those names now. If all of its owners are gone and
-    /// none comes back, returns one of them.
+    /// the restore brings none back, returns the key of one missing owner.
     fn follow_owners(&self, key: &Key, object: &mut Value) -> Result<Option<Key>, Problem> {
         let view = &self.plan.draft.view;
         let mut missing = None;

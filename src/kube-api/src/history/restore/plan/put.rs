@@ -1,5 +1,6 @@
-//! Plans the write that brings back one object: an update if the object exists, and otherwise a creation. An object
-//! that is being deleted, or whose immutable fields differ, is replaced: removed and created again in one transaction.
+//! Plans the write with which a restore brings back one object: an update if the object exists, and otherwise a
+//! creation. An object that is being deleted, or whose immutable fields differ, is replaced: removed and created again
+//! in one transaction. A *note* is a remark about the object in the report of the restore.
 
 use std::collections::BTreeSet;
 
@@ -60,8 +61,8 @@ impl Planner<'_> {
             if !self.notes.is_empty() {
                 return Ok(Some(Action::Skip));
             }
-            // The undo of a user's command reports each change that it cannot take back. A volume's binding is not
-            // reported, because it is undone together with the volume's PersistentVolumeClaim.
+            // If the restore undoes a user's writes, it reports each change that it cannot take back. A volume's
+            // binding is not reported, because it is undone together with the volume's PersistentVolumeClaim.
             let follows_claim = rules::claim_of(key, live).is_some_and(|claim| self.is_undone(&claim));
             let is_missed = self.is_undone(key) && is_same && is_change(&object) && !follows_claim;
             if is_missed {
@@ -124,8 +125,8 @@ impl Planner<'_> {
         }
 
         let is_same = current.is_some_and(|current| field::get(current, &UID) == field::get(&object, &UID));
-        // Skip a Job or Pod that has ended since, unless it is a Job that is created as finished and so does not run
-        // again.
+        // Skip a Job or Pod that has ended since the version that is restored, so that it does not run again. A Job
+        // that is created with the status of a finished Job does not run, and need not be skipped.
         let stays_finished = resource_of(key) == JOBS && (is_same || adapt::is_finished(&object));
         if !stays_finished && !self.task.scope.names(key) && adapt::has_ended_since(self.reader.view, key, &object)? {
             return Ok(self.skip(Note::HasEnded));
@@ -135,9 +136,9 @@ impl Planner<'_> {
         let mut object = self.decode(write.kind, object)?;
         let stored_versions = field::items(&object, &STORED_VERSIONS).to_vec();
 
-        // Remove the status of a custom resource that the client has sent, because it may be a copy of one that still
-        // exists. With the original's status, the copy's operator would take over what the original's operator has
-        // made.
+        // Remove the status of a custom resource that the client has sent, because it may be a copy of a resource that
+        // still exists, as in another cluster. With the original's status, the copy's operator would take over what the
+        // original's operator has made.
         let is_sent_custom_resource = self.task.source.is_sent() && rules::is_custom(resource_of(key));
         if is_sent_custom_resource && adapt::has_status(write.kind) {
             let status = field::remove(&mut object, &["status"]);

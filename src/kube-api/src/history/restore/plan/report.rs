@@ -102,8 +102,8 @@ impl Planner<'_> {
         });
     }
 
-    /// Records that a skipped object does not come back, unless it had finished its work or was being deleted with its
-    /// owner anyway.
+    /// Records in the report that a skipped object is not restored. Nothing is recorded if the object is a Job or Pod
+    /// that had ended, or if it would have been deleted with its owner anyway.
     pub(super) fn judge_skip(&mut self, key: &Key, missing_owner: Option<&Key>) -> Result<(), Problem> {
         if self.notes == [Note::HasEnded] {
             return Ok(());

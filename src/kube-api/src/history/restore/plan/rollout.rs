@@ -32,8 +32,8 @@ impl Planner<'_> {
     /// Deletes the Pods of a StatefulSet that are not ready and have an outdated template. `old` and `new` are the
     /// StatefulSet before and after the restore.
     ///
-    /// These deletions are left out of the digest by which a restore is compared with its dry run, since such a Pod may
-    /// appear after the dry run.
+    /// A restore compares a hash of its planned writes with that of its dry run. These deletions are left out of the
+    /// hash, since such a Pod may appear after the dry run.
     pub(super) fn replace_stuck_pods(
         &mut self,
         write: &ObjectWrite<'_>,

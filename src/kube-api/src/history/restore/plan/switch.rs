@@ -1,4 +1,4 @@
-//! Plans a *switch*, which gives a PersistentVolumeClaim another volume.
+//! Plans a *switch*: the part of a restore that gives a PersistentVolumeClaim (*claim*) another volume.
 //!
 //! A claim's volume is immutable, so the claim is replaced, and the Pods that have mounted the former volume are
 //! deleted. The former volume is kept, like the volume of a deleted claim. A *directory* is a volume of the built-in
@@ -93,7 +93,7 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Switches the claim `current` back to the volume that it has in `earlier`, its version in the restore's source.
+    /// Switches the claim `current` back to the volume that it has in `earlier`, the version that is being restored.
     ///
     /// Returns `None` if no switch is needed or possible, and adds a note if the volume is lost. Skips the claim if no
     /// Pod could use that volume now.
@@ -226,8 +226,8 @@ impl Planner<'_> {
         Ok(if current.is_some() { Action::Replace } else { Action::Create })
     }
 
-    /// Chooses the uid of the new claim. If possible it is the uid that the volume expects, so that the claim is again
-    /// the one that once had this volume.
+    /// Chooses the uid of the new claim. If possible, it is the uid in the volume's `claimRef`, so that the new claim
+    /// has the identity of the claim that once had this volume.
     fn choose_uid(
         &mut self,
         write: &ObjectWrite<'_>,
@@ -414,8 +414,8 @@ fn build_status(volume: &Value) -> Value {
     status
 }
 
-/// Returns why a released volume with the policy `Delete` might lose its data while an undo could still give it back,
-/// if there is a reason.
+/// Returns why a released volume with the policy `Delete` might lose its data while the user could still undo the
+/// switch, if there is a reason.
 fn find_risk_of_loss(view: &View, key: &Key, volume: &Value) -> Result<Option<&'static str>, Problem> {
     if !adapt::is_directory(volume) {
         return Ok(Some("its driver would delete the data at once"));

@@ -1,8 +1,8 @@
 //! Streams a list in protobuf.
 //!
 //! Protobuf has the length of the whole list before its items, so all items are rendered before the response begins.
-//! The first ones are kept in memory, as long as there is room. The others are only measured, and are rendered again
-//! from the same snapshot while they are sent.
+//! The first items are kept in memory, up to a limit. Of the remaining items only the length is kept, and they are
+//! rendered again from the same snapshot of the state while they are sent.
 
 use axum::body::Body;
 use bytes::Bytes;

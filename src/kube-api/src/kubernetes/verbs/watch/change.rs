@@ -105,8 +105,9 @@ impl Delivery {
         }
 
         let bytes = quilt_shares::allowance::exempt(|| encode(&self.change.event, self.event_type))?;
-        // A large encoding is not cached. A stalled watcher keeps the change alive, with the encodings that other
-        // watchers have cached in it, while the limit of its queue counts only the size of the stored objects.
+        // Do not cache a large encoding. A stalled watcher keeps this change in memory, including the encodings that
+        // other watchers have cached in it. The limit on that watcher's queue counts only the size of the stored
+        // objects, so large encodings would escape the limit.
         if bytes.len() <= KEPT_MULTIPLE_MAX * weigh(&self.change.event) {
             encoded.push((style.clone(), self.event_type, bytes.clone()));
         }

@@ -23,8 +23,8 @@ use crate::gate::Gate;
 /// After this many events and comparisons, the feed wakes its watchers and yields to other tasks.
 const STEPS_PER_TURN: usize = 64;
 
-/// A wake-up costs a frame, a TLS record and a system call, whether it is for one event or for ten. So a feed pauses
-/// this long for each watcher that it has woken, and the events of that pause are sent together.
+/// Waking a watcher costs an HTTP frame, a TLS record and a system call, whether it sends one event or ten. So a feed
+/// pauses this long for each watcher that it has woken, and the events that arrive during the pause are sent together.
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(150);
 /// The shortest pause, since timers cannot be shorter. Up to 6 woken watchers thus cause no pause.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -139,7 +139,8 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
-    /// Waits until the mailbox has the feed's current position. Events for other watchers do not update it.
+    /// Waits until the feed has advanced the mailbox to the feed's current revision. This has to be requested, because
+    /// events that only other watchers want do not advance this mailbox.
     pub(super) async fn advance(&self) {
         let (done, advanced) = oneshot::channel();
         drop(self.commands.send(FeedCommand::Advance(Arc::clone(&self.mailbox), done)));
@@ -159,10 +160,11 @@ impl Drop for Subscription {
     }
 }
 
-/// The task of a feed. It runs until there is no watcher, or until the events end; each watcher then learns the reason
-/// from its own cursor.
+/// The task of a feed. It runs until there is no watcher, or until `events` fails. In the second case the mailboxes are
+/// closed, and each watcher gets the error from its own cursor.
 ///
-/// `passed` is the revision of the last event that a newly subscribed watcher can no longer get.
+/// `passed` is the revision up to which the feed has read events. A watcher that is behind this revision cannot
+/// subscribe.
 async fn run(
     mut events: EventStream,
     mut passed: Revision,

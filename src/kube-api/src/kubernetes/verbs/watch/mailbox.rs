@@ -1,7 +1,7 @@
 //! [`Mailbox`]: the queue between a *feed*, the task that matches events for many watchers, and one watcher.
 //!
-//! The queue is bounded. When it is full it closes instead of dropping a change, and the watcher reads on from the
-//! history by itself.
+//! The queue is bounded. When it is full it closes instead of dropping a change, and the watcher then reads the
+//! following changes from the replica's history by itself.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::change::Delivery;
 use super::routes::Interest;
 
 /// The most bytes of records that a mailbox keeps alive, unless a single change has more. The records are shared with
-/// the replica's ring of recent events and with other mailboxes.
+/// the replica's ring buffer of recent events and with other mailboxes.
 pub(super) const BYTES_MAX: usize = 2 << 20;
 
 /// Estimated memory of a change besides its records.

@@ -26,7 +26,8 @@ use crate::kubernetes::selection::Selection;
 const NAME: &str = "metadata.name";
 const NAMESPACE: &str = "metadata.namespace";
 
-/// When the least used term is chosen for a new group, a term's groups are counted only up to this number.
+/// A new group is indexed by the term that the fewest groups use. For that choice, the groups of a term are counted
+/// only up to this number.
 const COUNTED_GROUPS_MAX: usize = 16;
 
 /// A property of an object under which groups are indexed.
@@ -206,8 +207,9 @@ impl Routes {
                         }
                     }
                 }
-                // Matching has failed, or the tenant has no memory left to keep the event. Each watcher then reads the
-                // event itself, and so meets the error only after the earlier events.
+                // Matching has failed, or the tenant has no memory left to keep the event. Close the mailboxes, so that
+                // each watcher reads the event from the history itself. A watcher thus sends the earlier events before
+                // it reports an error.
                 (Err(_), _) | (_, None) => {
                     for mailbox in mailboxes {
                         mailbox.close_before(event);

@@ -25,8 +25,8 @@ pub(super) enum NewChanges {
 
 pub(super) struct ChangeSource {
     pub(super) interest: Arc<Interest>,
-    /// The watcher's own cursor. It is unused during a subscription, but is kept: if the cluster is deleted meanwhile,
-    /// the replica records that for its open cursors, and this one then reports it.
+    /// The watcher's own cursor. It is unused during a subscription, but is kept, because the replica tells only open
+    /// cursors when their cluster is deleted. This cursor then reports the deletion after the subscription has ended.
     cursor: EventStream,
     pub(super) feed: Arc<Feed>,
     subscription: Option<Subscription>,
@@ -104,8 +104,8 @@ impl ChangeSource {
         self.take()
     }
 
-    /// Subscribes to the feed if the cursor has caught up, and returns whether there is a subscription. A lone watcher
-    /// does not subscribe, since the feed would only be a detour.
+    /// Subscribes to the feed if the cursor has caught up, and returns whether there is a subscription. The only
+    /// watcher of a prefix does not subscribe, since there is no work that it could share with others.
     fn subscribe(&mut self) -> bool {
         if !self.may_subscribe || Arc::strong_count(&self.feed) == 1 {
             return false;
@@ -119,7 +119,8 @@ impl ChangeSource {
         self.subscription.is_some()
     }
 
-    /// Empties the mailbox. If the mailbox was closed, the cursor continues where it ended.
+    /// Takes the changes out of the mailbox. If the mailbox was closed, the watcher's own cursor continues after the
+    /// last revision that the mailbox has covered.
     fn take(&mut self) -> VecDeque<Delivery> {
         let Some(subscription) = &self.subscription else { return VecDeque::new() };
         let mail = subscription.mailbox.take();

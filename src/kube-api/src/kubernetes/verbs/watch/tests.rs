@@ -127,7 +127,8 @@ impl World {
         }
     }
 
-    /// Asserts that a client has exactly what a filter over the documents gives up to its position.
+    /// Asserts that a client has seen exactly the events that its selectors give when they are applied to `history` up
+    /// to `position`.
     fn check(&self, client: &Client, position: Revision) {
         let matches = |object: &Option<Value>| {
             object.as_ref().is_some_and(|object| client.labels.matches_object(object) && client.fields.matches(object))
@@ -288,8 +289,8 @@ async fn an_event_is_compared_only_with_selectors_that_can_match() {
     }
 }
 
-/// A watcher that gets nothing does not fall behind: not when the ring buffer of recent events wraps, and not when
-/// history is compacted.
+/// A watcher whose selector matches no event does not fall behind: not when the ring buffer of recent events wraps, and
+/// not when history is compacted.
 #[tokio::test]
 async fn a_quiet_watcher_outlives_ring_and_history() {
     let mut world = World::start().await;
@@ -308,7 +309,8 @@ async fn a_quiet_watcher_outlives_ring_and_history() {
     assert_eq!(clients[0].seen, [(world.head(), EventType::Added)]);
 }
 
-/// A watcher that does not read holds a bounded number of changes, gets the others from history, and subscribes again.
+/// Only a bounded number of changes is queued for a watcher that does not read. Once it reads again, it gets the
+/// remaining changes from the history, and subscribes again.
 #[tokio::test]
 async fn a_slow_watcher_reads_on_from_history() {
     let mut world = World::start().await;
