@@ -34,8 +34,8 @@ const POD_SPECS: [&[&str]; 4] = [
     &["spec", "jobTemplate", "spec", "template", "spec"],
 ];
 
-/// Creates the built-in cluster with only the objects that kube-apiserver creates. Its admin key is random and
-/// discarded, and no request limits apply.
+/// Creates the built-in cluster, `default`, with only the objects that kube-apiserver creates. The control plane's
+/// admin key, the credential of its administrator, is random and is discarded. No request limits apply.
 ///
 /// # Errors
 /// See [`BootstrapError`].
@@ -100,8 +100,8 @@ pub(super) fn remove_default_account(pod: &mut Value) {
     }
 }
 
-/// Refuses what only kube-apiserver refuses: a new Pod whose account is missing even if it is the default one, and
-/// privileged containers without `--allow-privileged`.
+/// Makes two checks of kube-apiserver that the control plane otherwise omits. Refuses a new Pod whose service account
+/// does not exist, even if that is the default account. Refuses privileged containers without `--allow-privileged`.
 pub(super) fn check(write: &ObjectWrite<'_>, view: &View, is_new: bool, object: &Value) -> Result<(), Problem> {
     let Some(flags) = &write.store().api_only else { return Ok(()) };
     if write.kind.custom.is_some() {

@@ -1,4 +1,4 @@
-//! Plans a server-side apply.
+//! Plans a server-side apply: computes the transaction that carries it out.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -19,8 +19,8 @@ use crate::write::{create, update};
 /// The most objects whose last apply is remembered.
 const UNCHANGED_MAX: usize = 20_000;
 
-/// Recognises a repeated apply that changed nothing the last time. Tools send such applies every few minutes. The merge
-/// is skipped, but the object passes admission like any other.
+/// Recognises a repeated apply that changed nothing the last time. Tools send such applies every few minutes. For such
+/// an apply, the sent object is not merged into the stored one again, but admission runs as usual.
 pub(crate) struct UnchangedApplies {
     /// For each object, the hash of the last apply that left it unchanged.
     last: Cache<Key, u64>,

@@ -69,13 +69,13 @@ impl Attempts {
         Self { audit_event, reviews: RequestReviews::new(sent), ..Self::new(writer) }
     }
 
-    /// Sets the author that the history records for the write, unless one is set already.
+    /// Sets the author that the cluster's history of changes records for the write, unless an author is set already.
     pub fn set_author(&self, author: impl FnOnce() -> String) {
         self.author.get_or_init(author);
     }
 
-    /// Keeps the request's seat, its place among those that the replica works on at once, until the request is answered
-    /// or waits for a webhook.
+    /// Keeps the request's *seat*: its place among the limited number of requests that the replica works on at once.
+    /// The seat is released when the request is answered or waits for a webhook.
     pub fn hold_seat(&self, seat: Option<Working>) {
         if let Some(request) = self.reviews.in_progress() {
             *request.seat.lock() = seat;
@@ -172,7 +172,8 @@ impl Attempts {
         deadline + *self.waited.lock()
     }
 
-    /// Repeats `attempt` until it lacks no answer.
+    /// Repeats `attempt` for as long as it fails for lack of a conversion or a review, and fetches the missing answers
+    /// in between.
     ///
     /// # Errors
     /// The error of the last attempt, or the reason why an answer could not be fetched.

@@ -69,14 +69,14 @@ impl From<BootstrapError> for crate::http::problem::Problem {
     }
 }
 
-/// The settings with which a new control plane starts. Keys are given as digests, so their plain text stays with their
-/// creator.
+/// The settings with which a new control plane starts. The first API keys are given as digests, so only their creator
+/// knows their plain text.
 #[derive(Clone, Debug)]
 pub struct ControlPlane {
     pub admin_key: Digest,
     /// An API key for tenant `default`.
     pub tenant_key: Option<Digest>,
-    /// The address ranges of the built-in cluster. They are ignored if that cluster exists already.
+    /// The address ranges of the built-in cluster, `default`. They are ignored if that cluster exists already.
     pub pod_cidr: String,
     pub service_cidr: String,
     /// The CA that signs the serving certificates.
@@ -85,7 +85,7 @@ pub struct ControlPlane {
     pub limits: Settings,
 }
 
-/// Creates tenant `default`, cluster `default` with its objects, and the first keys.
+/// Creates tenant `default`, cluster `default` with its objects, and the first API keys.
 ///
 /// # Errors
 /// See [`BootstrapError`]. Another call continues where this one stopped.
@@ -264,8 +264,8 @@ pub async fn publish_ca(replica: &Replica, serving_ca_pem: &str, deadline: Durat
             let plan = |view: &View| plan_ca(view, &id, &namespace, serving_ca_pem);
             let until = Instant::now() + deadline;
             match plan_and_commit(replica, until, DryRun::Off, plan, || BootstrapError::Deadline).await {
-                // Go on, and return the error at the end: a tenant that is over its budget must not keep the other
-                // tenants from getting the CA.
+                // Go on, and return the error at the end: a tenant that has used up its storage budget must not keep
+                // the other tenants from getting the CA.
                 Err(error @ BootstrapError::Propose(ProposeError::OverBudget(_))) => result = Err(error),
                 Err(error) => return Err(error),
                 Ok(_) => {}

@@ -16,7 +16,7 @@ use crate::http::problem::Problem;
 use crate::store::{PAGE, SECRETS, records};
 use crate::write::Writer;
 
-/// Where `quiltd proxy` listens on each node.
+/// The address of `quiltd proxy`, through which a node reaches the API. The proxy runs on each node.
 pub(crate) const PROXY: &str = "127.0.0.1:7445";
 /// The prefix of a signature's key in the ConfigMap. The id of the token follows it.
 const SIGNATURE: &str = "jws-kubeconfig-";
@@ -36,8 +36,8 @@ pub(crate) fn kubeconfig(cluster: &str, address: &str, ca_pem: &str) -> String {
     )
 }
 
-/// Sets the address and the current CA in the ConfigMap, unless an administrator has named another server there, and
-/// replaces its signatures.
+/// Sets the address and the current CA in the ConfigMap, unless an administrator has named another server there. In
+/// either case, replaces the signatures in the ConfigMap.
 pub(crate) fn renew(
     map: &mut Value,
     cluster: &str,

@@ -1,4 +1,5 @@
-//! Plans the creation of an object: generates its name and uid, checks its namespace, and passes it to admission.
+//! Computes the transaction (the *plan*) that creates an object: generates the object's name and uid, checks its
+//! namespace, and passes it to admission.
 
 use std::sync::Arc;
 
@@ -49,7 +50,8 @@ pub fn plan(
         }
     };
 
-    // A new APIService with a Service replaces the control plane's placeholder of the same name.
+    // The control plane stores a placeholder for the APIService of metrics-server. A new APIService of that name
+    // replaces the placeholder if it names a Service.
     let parts = key.parts();
     if (parts.group, parts.resource) == served::API_SERVICES
         && field::get(&object, &["spec", "service"]).is_some()
@@ -103,8 +105,8 @@ fn generate_name(write: &ObjectWrite<'_>, view: &View, prefix: &str) -> Result<S
     Err(Status::generate_name_conflict(write.kind.into(), &name).into())
 }
 
-/// The part of a stored Namespace that decides whether it takes new objects. Every creation reads it, and parsing all
-/// of the object takes several times as long.
+/// The part of a stored Namespace that decides whether it takes new objects. Only this part is parsed, because every
+/// creation reads the Namespace, and parsing all of it takes several times as long.
 #[derive(Deserialize)]
 struct NamespaceState {
     metadata: NamespaceMetadata,

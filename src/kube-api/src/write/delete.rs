@@ -1,5 +1,5 @@
-//! Plans the deletion of an object. It is either removed at once, or only *marked* with a `deletionTimestamp`, and then
-//! stays until its grace period has passed and its finalizers are gone.
+//! Computes the transaction (the *plan*) that deletes an object. The object is either removed at once, or only *marked*
+//! with a `deletionTimestamp`, and then stays until its grace period has passed and its finalizers are gone.
 
 use quilt_proto::{Compare, Key, Op, Revision};
 use quilt_raft::View;
@@ -192,7 +192,8 @@ fn running_grace(object: &Value) -> Option<u64> {
     u64::try_from(seconds).ok().filter(|seconds| *seconds > 0 && metadata::is_deleting(object))
 }
 
-/// Sets the deletion timestamp and the grace period. A shortened grace period still starts at the first deletion.
+/// Sets the deletion timestamp and the grace period. A shortened grace period is still counted from the first request
+/// to delete the object.
 fn mark_deleted(write: &ObjectWrite<'_>, old: &Value, new: &mut Value, grace_seconds: u64) -> Result<(), Problem> {
     let deadline = match running_grace(old) {
         Some(running) => {

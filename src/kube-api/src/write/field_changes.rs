@@ -1,7 +1,8 @@
 //! Compares two versions of an object, and lists the changed fields in a form for people to read. Secret values are
 //! masked, and long values are cut.
 //!
-//! Defaults and allocated values that the manifest does not name are not changes, although they are stored.
+//! The new version may come from a *manifest*, the objects that a client has sent. Defaults and allocated values that
+//! the manifest does not name are not listed as changes, although they are stored.
 //!
 //! The work is charged to the request's *allowance*, its budget of time and memory. When that runs out, the comparison
 //! ends early without an error. The caller gets the error the next time that it charges the allowance.
@@ -35,8 +36,9 @@ const LINES_MAX: usize = 100_000;
 /// The changes of one object beyond this number, or beyond this much memory, are only counted.
 const CHANGES_MAX: usize = 1_000;
 const CHANGES_BYTES_MAX: usize = 1 << 20;
-/// The most work that is spent on the lists of one object; further lists are shown as a whole. It needs a limit because
-/// each level of nested lists repeats the work for everything below it. The unit is the time to parse one byte.
+/// The most work that is spent on the lists of one object; further lists are shown as a whole. The work needs a limit
+/// because each level of nested lists repeats it for everything below that level. The unit is the time to parse one
+/// byte.
 const LIST_WORK_MAX: usize = 8 << 20;
 
 /// Metadata that the control plane writes with each change.
@@ -166,7 +168,7 @@ impl DiffWalk {
         match (non_null(versions.old), non_null(versions.new)) {
             (None, None) => {}
             (Some(old), Some(new)) if old == new => {}
-            // The test for equality above may have read most of the object, so the allowance is checked again.
+            // Check the allowance again, because the test for equality above may have read most of the object.
             (Some(Value::Object(_) | Value::Array(_)), _) if allowance::charge().is_err() => {}
             (Some(Value::Object(_)), Some(Value::Object(_))) => {
                 for key in keys(versions.old, versions.new) {

@@ -142,8 +142,8 @@ impl<'a> ObjectWrite<'a> {
         &self.writer.store
     }
 
-    /// Authorizes the client for a further action. Returns the compares that the roles and bindings which allow it have
-    /// not changed, or `None` if the action is not allowed.
+    /// Authorizes the client for a further action. Returns `None` if the action is not allowed. Otherwise returns
+    /// compares which require that the granting roles and bindings are unchanged.
     pub(crate) fn also_allows(&self, view: &View, attributes: &Attributes) -> Result<Option<Vec<Compare>>, Problem> {
         let grant = authz::allows(&self.writer.authorizer, view, self.cluster, self.identity, attributes)?;
         Ok(grant.map(|grant| grant.compares))

@@ -1,5 +1,6 @@
-//! Plans a change of an existing object: reads the stored version, derives the new one from it, checks the client's
-//! preconditions, and passes it to admission. Every update, patch and apply goes through here.
+//! Computes the transaction (the *plan*) that changes an existing object: reads the stored version, derives the new
+//! version from it, checks the client's preconditions, and passes the new version to admission. Every update, patch and
+//! apply goes through here.
 
 use quilt_proto::{Key, Record};
 use quilt_raft::View;

@@ -265,7 +265,8 @@ async fn a_hanging_webhook_delays_only_what_it_matches() {
     plane.post(CONFIG_MAPS, &stuck).await.expect(201);
 }
 
-/// A second server on the same state has no `--webhook-allow`, and so does not call the webhook.
+/// A second API server on the same state lacks `--webhook-allow`, the list of hosts that it may call, and so does not
+/// call the webhook.
 #[tokio::test]
 async fn only_allowed_urls_are_called() {
     let world = Fixture::start().await;

@@ -1,6 +1,6 @@
-//! Tests that a request touches only what was authorized: a user who has exactly the permission that a refusal names
-//! reads and changes nothing else. Every kind is tried with every method on its collections, its objects and all their
-//! subresources.
+//! Tests that a request touches only what was authorized. A user sends a request, gets a 403, and is given exactly the
+//! permission that the 403 names. The repeated request must read and change only objects that this permission covers.
+//! Every kind is tried with every method on its collections, its objects and all their subresources.
 
 use std::time::Duration;
 

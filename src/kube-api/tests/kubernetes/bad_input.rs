@@ -178,8 +178,8 @@ async fn invalid_objects_name_their_fields() {
     assert!(refused["message"].as_str().is_some_and(|text| text.contains("quilt.sh/placement-id")));
 }
 
-/// `kubectl debug --copy-to` and `kubectl replace --force` create a Pod with the annotations that the scheduler has put
-/// on its original. These annotations are removed, and not refused.
+/// `kubectl debug --copy-to` and `kubectl replace --force` copy a Pod together with the annotations that the scheduler
+/// has put on it. The API removes these annotations from the copy instead of refusing the request.
 #[tokio::test]
 async fn copies_of_pods_forget_their_placement() {
     let plane = Plane::start().await;

@@ -52,8 +52,8 @@ async fn get_with(plane: &Plane, certificate: &CertificateDer<'static>, path: &s
     plane.call(request).await
 }
 
-/// Revokes all client certificates of a cluster, after checking that its authority's private key is not stored in plain
-/// text.
+/// Revokes all client certificates of a cluster, after checking that the private key of the CA that issued them is not
+/// stored in plain text.
 async fn revoke(plane: &Plane, cluster: &str) {
     let view = plane.replica.read(Consistency::Linearizable, LONG).await.expect("a view");
     let prefix = KeyPrefix::resource(cluster, "internal.quilt.sh", "clientauthorities").expect("a prefix");

@@ -16,7 +16,7 @@ use crate::custom::{APPLY, DATABASES, DEFINITIONS, MERGE};
 use crate::https_server::HttpsServer;
 use crate::support::Plane;
 
-/// The collection in the version in which objects are not stored.
+/// The path of the Databases in `v2`. They are stored as `v1`, so requests to this path need the webhook.
 const V2: &str = "/apis/example.com/v2/namespaces/default/databases";
 
 /// The behaviour of the webhook.
@@ -409,7 +409,8 @@ async fn objects_can_be_deleted_without_their_webhook() {
     assert_eq!(plane.get(DATABASES).await.expect(200)["items"], json!([]));
 }
 
-/// An update without a change migrates an object to a new storage version, as clients do before they remove the old one.
+/// An update without a change migrates an object to a new storage version. Clients send such updates before they remove
+/// the old version from the definition.
 #[tokio::test]
 async fn updates_migrate_to_the_storage_version() {
     let hook = Hook::start().await;
@@ -432,8 +433,8 @@ async fn updates_migrate_to_the_storage_version() {
     assert_eq!(again["metadata"]["resourceVersion"], migrated["metadata"]["resourceVersion"]);
 }
 
-/// Cloning objects into a new cluster calls no webhook: that cluster has no node on which the server of the webhook
-/// could run.
+/// Exporting objects and restoring them into a new cluster calls no webhook, because the new cluster has no node on
+/// which the server of the webhook could run.
 #[tokio::test]
 async fn a_clone_keeps_the_stored_version() {
     let hook = Hook::start().await;

@@ -244,8 +244,9 @@ async fn missing_namespaces_and_objects() {
     plane.post(CONFIG_MAPS, &elsewhere).await.refusal(400, "BadRequest");
 }
 
-/// A request without a valid key gets a 401. A tenant gets the same 404 for another tenant's cluster and for a cluster
-/// that does not exist, and a 403 for the built-in cluster, which paths without `/clusters/{id}` address.
+/// A request without a valid API key gets a 401. A tenant gets the same 404 for another tenant's cluster and for a
+/// cluster that does not exist. It gets a 403 for the built-in cluster, which is the cluster of paths without
+/// `/clusters/{id}`.
 #[tokio::test]
 async fn clusters_are_isolated() {
     let plane = Plane::start().await;

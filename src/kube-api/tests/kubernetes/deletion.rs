@@ -108,7 +108,7 @@ async fn deleted_objects_are_returned() {
     assert_eq!(plane.delete_as(&format!("{PODS}/a"), metadata).await.expect(200)["kind"], "PartialObjectMetadata");
 }
 
-/// Another deletion can only shorten the grace period, which still starts at the first deletion.
+/// A second request to delete a Pod can only shorten the grace period, which is still counted from the first request.
 #[tokio::test]
 async fn a_grace_period_can_only_be_shortened() {
     let plane = Plane::start().await;

@@ -68,8 +68,8 @@ async fn open_api() {
     assert_ne!(plane.get("/openapi/v3/api/v1").await.expect(200)["components"], Value::Null);
 }
 
-/// One document describes everything, as JSON and as the protobuf that kubectl requests, compressed if the client
-/// accepts it.
+/// A single OpenAPI v2 document describes the whole API. It is served as JSON and as the protobuf that kubectl
+/// requests, compressed if the client accepts that.
 #[tokio::test]
 async fn open_api_v2() {
     let plane = Plane::start().await;

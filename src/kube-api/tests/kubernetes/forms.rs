@@ -1,4 +1,4 @@
-//! Tests responses in protobuf, and Tables that are rendered from the stored bytes.
+//! Tests responses in protobuf, and Tables that are rendered directly from the stored JSON of objects.
 
 use axum::body::Body;
 use http::Method;

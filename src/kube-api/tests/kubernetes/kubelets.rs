@@ -30,7 +30,8 @@ fn bound_pod(name: &str, node: &str, secret: &str) -> Value {
     pod
 }
 
-/// A Secret is reachable as long as a Pod on the node refers to it. Other nodes, their Pods and Secrets are not.
+/// A kubelet may read a Secret as long as a Pod on its node refers to the Secret. It may not read the Pods of other
+/// nodes, or their Secrets.
 #[tokio::test]
 async fn a_kubelet_reads_what_its_pods_need() {
     let plane = Plane::start().await;

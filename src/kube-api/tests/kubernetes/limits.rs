@@ -20,7 +20,7 @@ use crate::support::{OTHER, Plane, TENANT, TestResponse, config_map};
 const MAPS: &str = "/clusters/c1/api/v1/namespaces/default/configmaps";
 const LEASES: &str = "/clusters/c1/apis/coordination.k8s.io/v1/namespaces/default/leases";
 const RBAC: &str = "/clusters/c1/apis/rbac.authorization.k8s.io/v1";
-/// An ordinary user of the tenant: a key with the role `edit`.
+/// The API key of an ordinary user, with the role `edit`, in the tenant that owns the cluster `c1`.
 const EDITOR: &str = "qk_editor";
 
 /// Stores a record and makes the API read its limits again.
@@ -210,8 +210,8 @@ async fn only_small_leases_are_free() {
     }
 }
 
-/// All users of a tenant share the tenant's limit, even while their own limits are off. Deletions, Leases, nodes and
-/// other tenants are not affected.
+/// All users of a tenant share the tenant's limit, even while the limits for single users are off. The tenant's limit
+/// does not apply to deletions, to requests for Leases, or to the requests of nodes and of other tenants.
 #[tokio::test]
 async fn a_tenant_has_a_limit_as_a_whole() {
     for enabled in [true, false] {
@@ -314,7 +314,7 @@ async fn full_lists_keep_nobody_out() {
 
     send(&plane, OTHER, Method::GET, "/clusters/c2/api/v1/namespaces", &Value::Null).await.expect(200);
 
-    // Free each chunk after it has been passed on, as a connection does.
+    // Copy each chunk, so that the server's buffer is freed as soon as it has been read, as on a real connection.
     let copy = |frame: Frame<Bytes>| frame.map_data(|chunk| Bytes::copy_from_slice(&chunk));
     let bodies = lists.into_iter().map(|list| list.into_body().map_frame(copy).collect());
     for body in futures::future::join_all(bodies).await {

@@ -81,9 +81,9 @@ async fn remaining_items_are_counted_once() {
     assert_eq!(chosen["metadata"]["remainingItemCount"], Value::Null, "there is no number with a selector");
 }
 
-/// The response to a list begins before the server has read the hundredth object, and its first chunk is sent before
-/// more objects are read. If such a list turns out to have few bytes, it is not compressed, although the client accepts
-/// gzip.
+/// The response to a long list begins before the server has read the hundredth object, and the first chunk is sent
+/// before more objects are read. If the whole list turns out to have few bytes, it is not compressed, although the
+/// client accepts gzip.
 #[tokio::test]
 async fn long_lists_begin_soon() {
     let plane = Plane::start().await;

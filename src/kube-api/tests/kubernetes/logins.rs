@@ -178,7 +178,8 @@ async fn permit(plane: &Plane, group: &str) {
         .expect(201);
 }
 
-/// A user of single sign-on has the rights of its groups in the built-in cluster, and cannot see other clusters.
+/// A user with a token of the OIDC issuer has the rights of its groups in the built-in cluster, `default`, and cannot
+/// see other clusters.
 #[tokio::test]
 async fn logins_of_a_company() {
     let issuer = Issuer::start().await;

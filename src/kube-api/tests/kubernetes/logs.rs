@@ -1,5 +1,5 @@
 //! Tests fetching logs through the control plane. A node *announces* its address and the digest of its certificate in
-//! its Node object, and has to show that certificate.
+//! its Node object, and has to present that certificate when the control plane connects.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -272,9 +272,10 @@ async fn nodes_are_reached_only_in_allowed_networks() {
     }
 }
 
-/// Without `--node-allow`, a new control plane does not try to reach a tenant's node, unless everything is on one host.
-/// An upgraded control plane tries, and here refuses the loopback address. Nodes of the built-in cluster, which is the
-/// operator's own, are always reached.
+/// Without `--node-allow`, a newly created control plane does not try to reach a tenant's node, unless the control
+/// plane itself has a loopback address. A control plane that was upgraded from an earlier release has no such
+/// restriction, but here refuses the node's loopback address. Nodes of the built-in cluster, which is the operator's
+/// own, are always reached.
 #[tokio::test]
 async fn nodes_of_tenants_need_allowed_networks() {
     let node = Pair::new();
@@ -387,8 +388,8 @@ async fn errors_of_kubelets_name_their_remedy() {
 const CONTROL_PLANE: &str = "quilt:control-plane";
 
 /// Nodes of two clusters announce the same endpoint, which trusts the CA of the control plane's serving certificates.
-/// The control plane presents a client certificate that names the cluster of the request. When a kubelet checks that
-/// client with a SubjectAccessReview, each cluster allows only the certificate that names this cluster.
+/// The control plane presents a client certificate that names the cluster of the request. A kubelet checks the user of
+/// that certificate with a SubjectAccessReview, and each cluster allows only the user that names it.
 #[tokio::test]
 async fn the_certificate_for_nodes_names_their_cluster() {
     let mut params = CertificateParams::default();
@@ -439,7 +440,8 @@ async fn the_certificate_for_nodes_names_their_cluster() {
 }
 
 /// A kubelet asks with a SubjectAccessReview whether the user in a replica's client certificate may send it a request.
-/// The group `quilt:control-plane` is allowed to without any role in the cluster, and gets no other permission.
+/// The answer is yes for the group `quilt:control-plane`, without any role in the cluster. That group gets no other
+/// permission.
 #[tokio::test]
 async fn kubelets_are_told_to_accept_the_control_plane() {
     let plane = Plane::start().await;

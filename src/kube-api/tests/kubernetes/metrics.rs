@@ -1,5 +1,5 @@
-//! Tests the API group `metrics.k8s.io` with a leader that knows the usage of one node and one Pod, and how usage is
-//! scraped from kubelets.
+//! Tests the API group `metrics.k8s.io`, and how the usage of CPU and memory is scraped from kubelets. The Raft leader
+//! collects the usage and answers queries for it; here the tests act as the leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -166,8 +166,8 @@ async fn roles_permit_metrics() {
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Starts the kubelet of `n1`, and returns the count of its requests. On its clock 15 s pass between two requests, in
-/// which the node uses 2 CPUs, and each container a tenth of a CPU.
+/// Starts a fake kubelet for `n1`, and returns a counter of the requests that it receives. On the kubelet's clock 15 s
+/// pass between two requests. During that time the node uses 2 CPUs, and each container a tenth of a CPU.
 async fn kubelet(plane: &Plane, control_plane: &Pair) -> Arc<AtomicU64> {
     let requests = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&requests);

@@ -1,8 +1,9 @@
 //! Tests restore and export, and has the fixtures of the submodules. No controllers run here, so the tests themselves
 //! delete what controllers would delete.
 //!
-//! A *restore* brings objects back to their state at an earlier revision, or to the state in an export. Its *plan* is
-//! the list of changes that a dry run returns, with an id by which a second request executes exactly those changes.
+//! A *restore* brings objects back to their state at an earlier revision, or to the state in an *export*, a downloaded
+//! list of a cluster's objects. A dry run of a restore returns a *plan*: the list of changes, with an id. A second
+//! request with that id executes exactly those changes.
 
 mod access;
 mod commands;
@@ -45,7 +46,7 @@ fn report(body: Value) -> Restore {
     serde_json::from_value(body).expect("a restore")
 }
 
-/// Returns one line for each change of a report, with its notes, followed by the errors.
+/// Returns one line for each change in the response to a restore, with the change's notes, followed by the errors.
 fn lines(report: &Restore) -> Vec<String> {
     let lines = report.changes.iter().map(|change| {
         [vec![format!("{:?} {} {}", change.action, change.kind, change.name)], change.notes.clone()].concat().join(": ")
@@ -157,8 +158,9 @@ impl Plane {
     }
 }
 
-/// A restore that was planned when the deletion of a namespace began stays valid however far that deletion gets.
-/// Watchers see an ordinary deletion and creation of each object, and no events for untouched objects.
+/// A restore of a namespace is planned just after the namespace's deletion has begun. The plan stays valid however many
+/// of the objects are deleted before it is executed. Watchers see an ordinary deletion and creation of each object, and
+/// no events for untouched objects.
 #[tokio::test]
 async fn a_deleted_namespace_comes_back_in_one_transaction() {
     for is_complete in [false, true] {

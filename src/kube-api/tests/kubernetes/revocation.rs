@@ -26,7 +26,8 @@ async fn watch(plane: &Plane, key: &str, path: &str) -> Watch {
     Watch::new(response)
 }
 
-/// Opens a watch with a new key that expires soon. Returns the watch, and the key's expiry by the replicated clock.
+/// Opens a watch with a new API key that expires soon. Returns the watch, and the key's expiry in *cluster time*, a
+/// clock that the replicas share through Raft.
 ///
 /// On a slow machine the key can expire before the watch is open. The key is then stored again with a longer lifetime.
 async fn watch_with_expiring_key(plane: &Plane, path: &str) -> (Watch, u64) {
@@ -104,7 +105,7 @@ async fn watches_end_with_roles_and_accounts() {
     assert!(two.ends().await);
 }
 
-/// The watches of a tenant end when it is disabled, and the watches of a key end when the key expires.
+/// The watches of a tenant end when the tenant is disabled, and the watches of an API key end when the key expires.
 #[tokio::test]
 async fn watches_end_with_keys() {
     let plane = Plane::start().await;

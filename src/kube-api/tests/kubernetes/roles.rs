@@ -228,8 +228,8 @@ async fn reviews_of_other_users() {
     );
 }
 
-/// A user who is limited by roles needs the verb `impersonate`, and a tenant's key impersonates only in its own
-/// clusters.
+/// To impersonate, a user who is limited by roles needs the verb `impersonate`. A tenant's API key may impersonate only
+/// in that tenant's own clusters.
 #[tokio::test]
 async fn impersonation_in_clusters_of_tenants() {
     let plane = Plane::start().await;
@@ -250,7 +250,8 @@ async fn impersonation_in_clusters_of_tenants() {
     plane.call(as_jane("/clusters/default/api/v1/pods")).await.refusal(404, "NotFound");
 }
 
-/// The metrics are about all tenants, so only the roles of the built-in cluster grant them, and only to its own users.
+/// `/metrics` covers all tenants. So only the roles of the built-in cluster, `default`, can grant access to it, and
+/// only to users of that cluster.
 #[tokio::test]
 async fn only_the_built_in_cluster_grants_the_metrics() {
     let plane = Plane::start().await;

@@ -1,5 +1,5 @@
-//! Tests lists by label and by field: indexes never change a response, and a list reads only the objects that it
-//! selects.
+//! Tests lists by label and by field. The server builds indexes for such selectors. An index must never change a
+//! response, and must let a list read only the objects that it selects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -190,8 +190,8 @@ fn numbered_pod(number: usize, node: &str) -> Op {
     put("default", "", "pods", &pod)
 }
 
-/// Once an index exists, a list reads the objects that it selects and the objects that were written since the previous
-/// list.
+/// Once an index exists, a list reads only the objects that it selects, and the objects that were written since the
+/// previous list, to update the index.
 #[tokio::test]
 async fn a_list_reads_what_it_selects() {
     let plane = Plane::start().await;
@@ -236,7 +236,8 @@ async fn a_list_reads_what_it_selects() {
     plane.get(&at_first.replace("n7", "none")).await.expect(410);
 }
 
-/// An index of stored values also finds custom resources that have their value from a later default.
+/// An index holds the stored values of a field. A list must also find the custom resources that have no stored value,
+/// and match through a default that was added to the schema later.
 #[tokio::test]
 async fn custom_resources_are_found_by_their_defaults() {
     let plane = Plane::start().await;

@@ -136,7 +136,8 @@ async fn tokens_of_a_disabled_tenant() {
     get(&plane, &token, "/api").await.expect(200);
 }
 
-/// A forged token next to a valid key does not show whether the cluster that it names exists.
+/// A client with a valid API key also sends a forged token that names a cluster. The response does not reveal whether
+/// that cluster exists.
 #[tokio::test]
 async fn forged_tokens_show_no_cluster() {
     use base64::Engine;
@@ -159,8 +160,8 @@ async fn forged_tokens_show_no_cluster() {
     assert_eq!(answers[0], answers[1]);
 }
 
-/// Paths without `/clusters/ID` mean the cluster that issued the token. The keys of another cluster verify none of its
-/// tokens.
+/// Paths without `/clusters/ID` mean the cluster that issued the token. Each cluster has its own signing keys, so no
+/// other cluster accepts the token.
 #[tokio::test]
 async fn tokens_of_another_cluster() {
     let plane = Plane::start().await;

@@ -1,4 +1,4 @@
-//! Tests that certificates and tokens that were created with an expiring API key expire and are revoked together with
+//! Tests certificates and tokens that were created with an expiring API key. They expire and are revoked together with
 //! that key.
 
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Tests connections to containers through the control plane, with a node that switches to another protocol and echoes
-//! everything. [`kubelet`] tests the protocols that are translated.
+//! everything. [`kubelet`] tests the WebSocket protocols that the control plane translates to SPDY for kubelets.
 
 mod kubelet;
 

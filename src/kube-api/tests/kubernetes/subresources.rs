@@ -186,8 +186,8 @@ async fn access_reviews() {
     assert_eq!(me["status"]["userInfo"]["username"], "quilt:admin");
 }
 
-/// An update of the status also changes the metadata that upstream changes with it for this kind, after the usual
-/// validation.
+/// An update through `status` also changes some metadata, after the usual validation. Which metadata depends on the
+/// kind, as in upstream.
 #[tokio::test]
 async fn metadata_in_status_updates() {
     const MERGE: &str = "application/merge-patch+json";

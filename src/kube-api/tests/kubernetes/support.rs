@@ -1,5 +1,5 @@
-//! The fixture of the tests: [`Plane`], a control plane of one in-memory replica. It has the built-in cluster, the
-//! cluster `c1` of the tenant `t1`, and keys for the admin, `t1` and a second tenant.
+//! The fixture of the tests: [`Plane`], a control plane of one in-memory replica. It has the built-in cluster
+//! `default`, the cluster `c1` of the tenant `t1`, and API keys for the admin, `t1` and a second tenant.
 
 use std::time::Duration;
 
@@ -67,7 +67,7 @@ fn cluster(id: &str, tenant: &str) -> Cluster {
         node_cidr_prefix: 24,
         node_timeout_secs: 40,
         placement_grace_secs: 30,
-        // An earlier release stored no value for this field.
+        // Left unset, as in a cluster that an earlier release has created.
         pod_toleration_secs: None,
         pod_security_floor: quilt_api_types::tenants::PodSecurityLevel::Privileged,
         service_cidr: "10.96.0.0/12".into(),
@@ -103,7 +103,8 @@ impl Plane {
         Self::start_on(Replica::memory(ReplicaId(1)).await, options).await
     }
 
-    /// Starts a control plane that stays at feature level 1, and so activates no feature that a later level adds.
+    /// Starts a control plane that stays at *feature level* 1. That replicated number decides which features the
+    /// replicas may use, so no feature of a later level is activated.
     pub(crate) async fn start_at_level_1() -> Self {
         let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
         let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
@@ -126,8 +127,8 @@ impl Plane {
             record("clusters", "c1", &value(cluster("c1", "t1"))),
         ];
 
-        // A transaction writes either the keys of one cluster, or the keys that belong to no cluster, such as the
-        // tenants.
+        // Use three transactions, because one transaction can write either the records of one cluster, or the records
+        // that belong to no cluster, such as the tenants.
         for ops in [directory, default_roles("default").collect(), default_roles("c1").collect()] {
             let decision = replica.propose(Txn::new(Vec::new(), ops), Duration::from_secs(10)).await.expect("stored");
             assert!(matches!(decision, Decision::Applied { .. }));

@@ -184,8 +184,8 @@ async fn next_chunk(stream: &mut BodyDataStream) -> Bytes {
     stream.next().await.expect("an event").expect("no error")
 }
 
-/// Watchers get the very same bytes if the event has the same type and the same form (object, Table or metadata only),
-/// whatever their selectors are.
+/// Watchers share one buffer with the encoded event if they get it with the same type and in the same form (object,
+/// Table or metadata only), whatever their selectors are.
 #[tokio::test]
 async fn an_event_is_encoded_once_for_each_form_and_type() {
     const JSON: &str = "application/json";

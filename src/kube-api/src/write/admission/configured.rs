@@ -48,7 +48,8 @@ fn marker_key(cluster: &str) -> Option<Key> {
 }
 
 /// Returns the operation that rewrites the marker, for a transaction that creates or updates a configuration. Deleting
-/// a configuration needs no marker, because every refusal is confirmed on the latest state.
+/// a configuration needs no marker: if a replica still has the deleted configuration and refuses a write, the refusal
+/// is checked again on the latest state.
 pub(crate) fn mark_change(cluster: &str) -> Option<Op> {
     marker_key(cluster).map(|key| Op::put(&key, "{}"))
 }

@@ -96,8 +96,8 @@ struct EscalationCheck<'a> {
 
 /// The result of comparing rules with the permissions that a client holds.
 enum Comparison {
-    /// The client holds all permissions. Has the transaction's preconditions that the granting bindings and roles are
-    /// unchanged.
+    /// The client holds all permissions. The value lists preconditions for the transaction: the bindings and roles that
+    /// grant the permissions must be unchanged.
     Covered(Vec<Compare>),
     /// Descriptions of the permissions that the client lacks.
     Missing(BTreeSet<String>),

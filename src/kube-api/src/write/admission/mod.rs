@@ -1,5 +1,5 @@
-//! Runs [the admission chain](quilt_objects::admission::admit) for a write of either API, and plans the transaction
-//! that stores the admitted object.
+//! Runs [the admission chain](quilt_objects::admission::admit) for a write through the Kubernetes API or the Quilt API,
+//! and plans the transaction that stores the admitted object.
 //!
 //! The chain itself is pure. [`ApiHost`] gives it access to the stored state, and adds the steps that depend on the
 //! author of the write or on the cluster's free addresses and ports.
@@ -159,7 +159,7 @@ struct ApiHost<'a> {
     stored: Option<(&'a Value, &'a Record)>,
     /// Whether the object is a Pod that is stored without the default service account.
     has_no_account: bool,
-    /// The compares and operations that the steps of admission add to the transaction.
+    /// The preconditions and operations that the steps of admission add to the transaction.
     claims: Claims,
     outcome: Outcome,
 }
@@ -236,8 +236,8 @@ impl Host for ApiHost<'_> {
         }
         self.write.track(self.part, self.old(), object);
 
-        // Put the default account back for validation, which compares the new Pod with the stored one. That one was
-        // given the default account too.
+        // Put the default service account back for validation, which compares the new Pod with the stored Pod. For that
+        // comparison, the stored Pod was given the default account too.
         if self.has_no_account
             && let Some(spec) = field::get_mut(object, &["spec"])
         {

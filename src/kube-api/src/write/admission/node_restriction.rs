@@ -88,8 +88,8 @@ fn check_kubelet_write(node: &str, kind: &Kind, part: Part, old: Option<&Value>,
         }
         ("", "nodes") => check_labels(node, old, new)?,
         ("", "pods") if old.is_none() => return check_mirror(node, new),
-        // A kubelet may not change `status.resourceClaimStatuses`: it could name any ResourceClaim there, and so gain
-        // the right to read it.
+        // A kubelet may not change `status.resourceClaimStatuses`: the kubelet could name any ResourceClaim there, and
+        // so gain the right to read that claim.
         ("", "pods")
             if old.is_some_and(|old| field::items(old, &CLAIM_STATUSES) != field::items(new, &CLAIM_STATUSES)) =>
         {

@@ -21,8 +21,8 @@ const KIND: [&str; 2] = ["spec", "paramKind"];
 const REFERENCE: [&str; 2] = ["spec", "paramRef"];
 const POLICY: [&str; 2] = ["spec", "policyName"];
 
-/// Checks a policy or a binding if its parameters have changed. Returns the transaction's preconditions that the roles
-/// and bindings which give the permission have not changed.
+/// Checks a policy or a binding if its parameters have changed. Returns preconditions for the transaction: the RBAC
+/// roles and bindings that let the author read the parameters must be unchanged.
 pub(super) fn check_access(
     write: &ObjectWrite<'_>,
     view: &View,

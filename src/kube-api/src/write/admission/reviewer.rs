@@ -61,7 +61,8 @@ pub(super) struct ClusterReviewer {
     identity: Arc<Identity>,
     author: Arc<Author>,
     audit_event: PendingEvent,
-    /// Whether the questions come from a controller, whose objects are in their [stored form](stored_form).
+    /// Whether the questions come from a controller. A controller's objects are in their [stored form](stored_form):
+    /// without their kind and their encrypted fields.
     is_for_controller: bool,
 }
 
@@ -188,7 +189,8 @@ impl ClusterReviewer {
         }
     }
 
-    /// Answers a question on one of the tenant's worker threads, because CEL expressions may take long.
+    /// Answers a question on a worker thread of the tenant that owns the cluster, because CEL expressions may take
+    /// long.
     fn answer_on_worker(&self, question: Question) -> BoxFuture<'static, Answer> {
         let own = self.clone();
         let place = self.writer.store.parsers.place(Some(&*self.cluster), usize::MAX);
@@ -250,7 +252,7 @@ impl ClusterReviewer {
 
         let mut request = sent.clone();
         let mut changes = 0_usize;
-        // The steps that may be reinvoked, each with the number of changes up to its own run.
+        // The steps that may be reinvoked, each with the value of `changes` just after the step ran.
         let mut again = Vec::new();
         for step in steps {
             let Some(is_changed) = self.run_mutator(step, 0, &mut request, remarks).await? else { continue };

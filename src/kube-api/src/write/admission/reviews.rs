@@ -26,8 +26,8 @@ use crate::write::{ObjectWrite, Writer};
 /// The subresources for which the request's body is reviewed, and not the write that results from it.
 const REVIEWED_BY_BODY: [&str; 3] = ["binding", "eviction", "token"];
 
-/// The most versions of the admission configuration under which one request is reviewed, if the configuration keeps
-/// changing.
+/// The most versions of the cluster's webhooks and policies under which one request is reviewed. If they change more
+/// often than that, the request fails.
 const CONFIGURATIONS_MAX: usize = 16;
 
 pub(crate) const REVIEWS: PoolSpec = PoolSpec {
@@ -41,8 +41,8 @@ pub(crate) const REVIEWS: PoolSpec = PoolSpec {
 /// The state that a request holds until it is answered.
 #[derive(Debug, Default)]
 pub struct InProgress {
-    /// The request's place among those that the replica works on at once. It is released before a review, so that slow
-    /// webhooks cannot hold up other requests.
+    /// The request's place among the limited number of requests that the replica works on at once. The place is
+    /// released before a review, so that slow webhooks cannot hold up other requests.
     pub seat: Mutex<Option<Working>>,
     /// The warnings for the response, which are sent with an error too.
     pub warnings: Mutex<Vec<String>>,
@@ -59,13 +59,13 @@ pub struct Sent {
 
 #[derive(Default)]
 pub(crate) struct RequestReviews {
-    /// `None` for the replica's own background writes. They serve all clusters, so they must not wait for one cluster's
-    /// webhooks.
+    /// `None` for the replica's own background writes, which are not reviewed. The tasks that make them serve all
+    /// clusters, so they must not wait for one cluster's webhooks.
     sent: Option<Sent>,
     consulted: Mutex<Vec<Consulted>>,
 }
 
-/// The answers that one version of the configuration has given for one user.
+/// The answers that one version of the cluster's webhooks and policies has given for one user.
 struct Consulted {
     configuration: Arc<Configuration>,
     user: String,

@@ -17,8 +17,8 @@ pub(super) fn complete_question(store: &Store, cluster: &str, stored: &Question)
     let kind = &*stored.kind;
     let sensitive = records::sensitive(kind);
 
-    // The encrypted fields are taken from the currently stored object. If that is a later version than the controller
-    // has read, the controller's transaction fails anyway.
+    // The encrypted fields are taken from the currently stored object. That may be a later version than the controller
+    // has read, which does no harm, because the controller's transaction then fails anyway.
     let mut decrypted = Value::Null;
     if !sensitive.is_empty() {
         let key = object_key(cluster, kind, &stored.namespace, &stored.name)?;
@@ -39,8 +39,8 @@ pub(super) fn complete_question(store: &Store, cluster: &str, stored: &Question)
     Ok(question)
 }
 
-/// Gives a mutated object the form of the `stored` one. Returns `None` for a kind with sensitive fields: a controller
-/// could neither validate nor encrypt them.
+/// Removes `apiVersion` and `kind` from a mutated object if the `stored` object lacks them. Returns `None` for a kind
+/// with encrypted fields, because a controller could neither validate nor encrypt them.
 pub(super) fn strip_mutated(kind: &Kind, stored: &Value, mut mutated: Value) -> Option<Value> {
     if !records::sensitive(kind).is_empty() {
         return None;

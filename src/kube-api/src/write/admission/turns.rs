@@ -24,7 +24,8 @@ pub(crate) struct Turns {
 }
 
 impl Turns {
-    /// Notes that a quota of the namespace was charged, so that later writers take turns.
+    /// Notes that a write has added to the usage of a quota of the namespace, so that later writers take the
+    /// namespace's lock.
     pub(crate) fn note_quota_charge(&self, cluster: &str, namespace: &str) {
         let mut namespaces = self.namespaces.lock();
         if namespaces.len() >= NAMESPACES_MAX {

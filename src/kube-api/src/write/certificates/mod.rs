@@ -160,9 +160,9 @@ fn sign(
     let now_secs = write.store().replica.wall_ms() / 1000;
     let wanted_secs = field::int(request, &["spec", "expirationSeconds"]).and_then(|secs| u64::try_from(secs).ok());
 
-    // A certificate inherits the *bound* of the credential that approves it: it expires and is revoked with that
-    // credential. Two kinds are exempt: the certificate of a node that joins with a bootstrap token must outlast the
-    // token, and a serving certificate grants no access.
+    // If the approver's credential is short-lived, the certificate inherits its *bound*: the certificate expires and is
+    // revoked with that credential. Two kinds are exempt: the certificate of a node that joins with a bootstrap token
+    // must outlast the token, and a serving certificate grants no access.
     let is_joining = signer == Signer::KubeletClient
         && field::text_or_empty(request, &["spec", "username"]).starts_with(bootstrap_token::USER_PREFIX);
     let bound = write.identity.inherited_bound();
@@ -193,8 +193,8 @@ fn sign(
     Ok(Claims { compares: authority.compares, ops: authority.ops })
 }
 
-/// Refuses a user or group that begins with `quilt:`. In role bindings and in the audit log, such names stand for keys,
-/// tenants and agents.
+/// Refuses a user or group that begins with `quilt:`. In role bindings and in the audit log, such names stand for API
+/// keys, tenants and agents.
 fn check_reserved_names(parsed: &SigningRequest) -> Result<(), String> {
     let reserved = parsed.groups.iter().chain([&parsed.user]).find(|name| name.starts_with(OWN_PREFIX));
     if let Some(name) = reserved {
@@ -222,7 +222,7 @@ fn parse(request: &Value) -> Result<SigningRequest, &'static str> {
 }
 
 /// Decides whether a kubelet's request is approved without a person. If so, returns the message for the condition
-/// `Approved`, and the compares that keep the sender's permission valid.
+/// `Approved`, and preconditions for the transaction, which fail if the sender has lost the permission meanwhile.
 fn automatic_approval(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -257,7 +257,7 @@ fn automatic_approval(
 }
 
 /// Checks that a kubelet asks for a serving certificate in its own name, and only for addresses of its Node. If so,
-/// returns the compare that the Node still exists.
+/// returns a precondition for the transaction: the Node must still exist.
 ///
 /// The control plane takes such a certificate as proof of the node's name, not of its addresses.
 fn check_own_node(write: &ObjectWrite<'_>, view: &View, parsed: &SigningRequest) -> Result<Option<Compare>, Problem> {
@@ -282,8 +282,9 @@ fn check_own_node(write: &ObjectWrite<'_>, view: &View, parsed: &SigningRequest)
     Ok(Some(Compare::exists(&node.key)))
 }
 
-/// Authorizes the client to `approve` or `sign` requests for this signer, or for all signers of its domain. Returns the
-/// compares that keep the permission valid, or `None` if the client lacks it.
+/// Authorizes the client to `approve` or `sign` requests for this signer, or for all signers of its domain. Returns
+/// `None` if the client lacks the permission. Otherwise returns preconditions for the transaction, which fail if the
+/// client has lost the permission meanwhile.
 fn may_use_signer(
     write: &ObjectWrite<'_>,
     view: &View,

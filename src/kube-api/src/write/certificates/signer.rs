@@ -57,8 +57,8 @@ impl Signer {
         }
     }
 
-    /// Checks that this signer signs the request for these usages. It repeats checks of new requests, because a stored
-    /// request may predate them.
+    /// Checks that this signer signs the request for these usages. The checks that were made when the request was
+    /// created are repeated, because a stored request may be older than those checks.
     ///
     /// # Errors
     /// The reason why the signer refuses.

@@ -230,7 +230,8 @@ impl Hook {
         self.call_webhook(&slot, objects, to, until).await
     }
 
-    /// Waits for a free slot for calling the webhook. `object` is used only in the error message.
+    /// Waits for a free *slot*: one of the limited number of webhook calls that may run at once. `object` is used only
+    /// in the error message.
     async fn slot(&self, object: &Value, until: Instant) -> Result<Slot<'_>, Problem> {
         let slot = Slot::wait(&self.writer.outbound, &self.cluster, until).await;
         slot.map_err(|why| Problem::webhook(describe_unsent(std::slice::from_ref(object), &why)))
@@ -258,7 +259,7 @@ impl Hook {
         let target = Target::parse(client_config).map_err(failed)?;
         let answer = slot.call(&target, review.body(), until).await.map_err(failed)?;
 
-        // The answer may be large, so it is parsed on the tenant's worker threads.
+        // The answer may be large, so it is parsed on a worker thread of the tenant that owns the cluster.
         let accepted = review_versions.clone();
         let to = to.to_owned();
         let bytes = answer.len();

@@ -53,7 +53,7 @@ impl WriteConversions {
         Arc::new(Self { until: Instant::now() + timeout, needs_ownership, state: Mutex::default() })
     }
 
-    /// Returns the hook's kind, changed so that its conversions go through this object.
+    /// Returns the hook's kind, changed so that it looks up conversions in `self` and notes the missing ones there.
     pub(crate) fn kind(self: &Arc<Self>, hook: Hook) -> Arc<Kind> {
         let kind = Kind::clone(hook.kind());
         let converter = Arc::new(PlanConverter { conversions: Arc::clone(self), hook });

@@ -1,6 +1,6 @@
 //! Warns about addresses in Services, Endpoints and EndpointSlices that the Pod network of agents ignores, such as IPv6
-//! or loopback addresses. They are not refused, because earlier releases accept them, and nodes with kubelets may use
-//! some of them.
+//! or loopback addresses. (A node is run by either a Quilt agent or a kubelet.) The addresses are not refused, because
+//! earlier releases accept them, and nodes with kubelets may use some of them.
 
 use quilt_objects::admission::warning::Topic;
 use quilt_raft::View;

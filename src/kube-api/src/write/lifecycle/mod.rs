@@ -1,5 +1,5 @@
-//! [`Lifecycle`]: a table of what is special about a kind when its objects are created, updated or deleted. The verbs
-//! look a kind up with [`for_kind`], and never name a kind themselves.
+//! [`Lifecycle`]: a table of what is special about a kind when its objects are created, updated or deleted. The code
+//! for these three verbs looks a kind up with [`for_kind`], and has no special cases for kinds itself.
 
 mod definitions;
 mod ignored_addresses;
@@ -146,8 +146,8 @@ static ENTRIES: [Lifecycle; 22] = [
     Lifecycle { group: "networking.k8s.io", resource: "networkpolicies", admit: network_policies::admit, ..PLAIN },
     Lifecycle { resource: "events", dependents: Dependents::None, ..PLAIN },
     Lifecycle { group: "events.k8s.io", resource: "events", dependents: Dependents::None, ..PLAIN },
-    // Jobs and ReplicationControllers predate garbage collection: their clients delete the Pods themselves, or want to
-    // keep them.
+    // The Pods of Jobs and ReplicationControllers stay by default, because these kinds predate garbage collection:
+    // their clients delete the Pods themselves, or want to keep them.
     Lifecycle { group: "batch", resource: "jobs", dependents: Dependents::Orphaned, ..PLAIN },
     Lifecycle { resource: "replicationcontrollers", dependents: Dependents::Orphaned, ..PLAIN },
     roles("clusterroles"),

@@ -1,7 +1,8 @@
 //! The lifecycle of Nodes.
 //!
-//! The node of an agent has three internal records beside its Node object: its token, its name and its subnet. Deleting
-//! the Node, through either API, deletes them in the same transaction. Uncordoning a Node also ends its draining.
+//! The node of an agent has three internal records beside its Node object: for the agent's token, the node's name and
+//! its Pod subnet. Deleting the Node, through the Kubernetes API or the Quilt API, deletes these records in the same
+//! transaction. Uncordoning a Node also removes the taint with which the control plane drains it.
 
 use quilt_proto::{Compare, Op};
 use quilt_raft::View;
@@ -17,8 +18,8 @@ use crate::write::ObjectWrite;
 use crate::write::admission::Part;
 pub use crate::write::admission::node_restriction::is_restricted_label;
 
-/// Returns the record of a node's name. It names the records of the token and the subnet, so that they can be deleted
-/// with the Node.
+/// Returns the internal record for a node's name. That record holds the names of the node's token record and subnet
+/// record, so that those can be deleted with the Node.
 pub fn name_record(token: &str, node: &str, node_id: &str, subnet: &str) -> Value {
     json!({"node": node, "node_id": node_id, "token": token, "subnet": subnet})
 }

@@ -1,8 +1,8 @@
 //! Allocates `spec.podCIDR` for Nodes that no agent has registered, such as those of kubelets.
 //!
-//! The cluster's Pod range is divided into numbered subnets, and each subnet in use has an internal record; agents use
-//! the same records. The record is created in the transaction that writes `spec.podCIDR`, and deleted in the one that
-//! removes the Node.
+//! The cluster's Pod range is divided into numbered subnets, and each subnet in use has an internal record; the subnets
+//! of agents have such records too. A subnet's record is created in the transaction that writes `spec.podCIDR`, and
+//! deleted in the transaction that removes the Node.
 
 use quilt_objects::admission::warning::Topic;
 use quilt_proto::{Compare, Key, Op};
@@ -100,8 +100,9 @@ pub(super) fn allocate(
     let index = if let Some(wanted) = named_subnet(node) {
         if is_foreign(cluster, wanted)? { None } else { Some(check_wanted_subnet(context, node, wanted)?) }
     } else if is_missing(node) {
-        // All requests share the index of subnets, so it is updated from the committed state only. Subnets that earlier
-        // objects of the same manifest have taken are excluded separately.
+        // All requests share the in-memory index of used subnets, so it is updated from the committed state only. If
+        // this write is one of several objects of a manifest, `is_usable` excludes the subnets that the earlier, still
+        // uncommitted objects have taken.
         let is_usable = |index| !subnet_key(cluster, index).is_ok_and(|key| view.is_pending(&key));
         let count = range.subnets(cluster.node_cidr_prefix);
         let committed = view.at(view.revision())?;

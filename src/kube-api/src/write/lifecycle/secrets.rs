@@ -92,8 +92,8 @@ pub(super) fn allocate(
 
     let token = field::text_or_empty(secret, &TOKEN);
     if !token.is_empty() {
-        // Only a token that was issued for this Secret has an id. So keep the stored id if the token is unchanged, and
-        // discard any id that the client has sent.
+        // The annotation `TOKEN_ID` identifies a token that the control plane has issued for this Secret; other tokens
+        // have no id. So keep the stored id if the token is unchanged, and discard any id that the client has sent.
         let issued = old.filter(|old| field::text(old, &TOKEN) == Some(token)).cloned().unwrap_or_default();
         if field::get(secret, &TOKEN_ID) != field::get(&issued, &TOKEN_ID) {
             field::keep(secret, &issued, &TOKEN_ID);

@@ -1,9 +1,9 @@
 //! Allocates and releases the cluster IPs, node ports and load balancer addresses of a Service, in the transaction that
 //! writes it.
 //!
-//! Each of the three is a *pool*. Every allocated address or port has an internal record, and the transaction that
-//! allocates it requires that the record is absent. A cluster IP also has an IPAddress object, which users can see and
-//! delete.
+//! Each of these three is allocated from its own *pool*, a range of addresses or ports. Every allocated address or port
+//! has an internal record, and the transaction that allocates it requires that the record is absent. A cluster IP also
+//! has an IPAddress object, which users can see and delete.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -115,8 +115,8 @@ pub(super) fn allocate(
     Ok(claims)
 }
 
-/// Whether a load balancer address is in the cluster's own pool and is free. Other controllers write their own
-/// addresses, and may give several Services the same one.
+/// Whether a load balancer address is in the cluster's own pool and is free. Only such an address gets a record,
+/// because other controllers write their own addresses, and may give several Services the same one.
 fn is_free_balancer(context: &AllocationContext<'_>, address: &str) -> Result<bool, Problem> {
     let pool = parse_range(&context.cluster.load_balancer_cidr)?;
     let ours = address.parse::<Ipv4Addr>().is_ok_and(|ip| pool.contains(ip));
@@ -308,7 +308,7 @@ fn set_cluster_ip(service: &mut Value, ip: &str) {
     field::set(service, &["spec", "clusterIP"], ip);
 }
 
-/// Whether a controller gives load balancers the addresses of nodes.
+/// Whether load balancers get the addresses of nodes from a controller, instead of an address from the pool.
 fn nodes_carry_load_balancers(context: &AllocationContext<'_>) -> Result<bool, Problem> {
     Ok(agent_networks::count(&context.writer.store, context.view, &context.cluster.id)?.0 > 0)
 }
@@ -432,8 +432,8 @@ fn pick_free(
         }
     }
 
-    // The search is bounded, because a range can have a million addresses. If none of this many is free, the range is
-    // nearly full.
+    // Try at most 65,536 candidates, because a range can have a million addresses. If none of the candidates is free,
+    // the range is nearly full.
     for n in (low..=high).take(65_536) {
         if let Some(name) = free(n)? {
             return Ok(Some(name));

@@ -1,7 +1,7 @@
 //! The rules for writing a Workload of the Quilt API.
 //!
-//! An annotation records when its spec last changed. Its status lists one *slot* for each replica, so a spec is refused
-//! if the object could not be stored with all of its slots.
+//! An annotation records when the Workload's spec last changed. The Workload's status lists one entry, called a *slot*,
+//! for each replica. So a spec is refused if the object would be too large to store with all of its slots.
 
 use quilt_raft::VALUE_BYTES_MAX;
 use quilt_values::field;

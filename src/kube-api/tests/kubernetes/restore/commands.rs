@@ -1,4 +1,5 @@
-//! Tests the undo of a command: all writes of one run of a program such as `kubectl` or Helm.
+//! Tests the undo of a *command*: all writes of one run of a program such as `kubectl` or Helm. An undo is requested as
+//! a *restore*, the operation that brings objects back to an earlier state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -331,9 +332,9 @@ async fn objects_wait_for_a_webhook_whose_server_comes_back() {
             "admissionReviewVersions": ["v1"],
             "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["*"], "resources": ["configmaps"]}]}]})
     };
-    // `defer` lets an undo postpone objects whose webhook is down, until the objects that it restores have brought the
-    // webhook's server back. Here the undo fails even so: this webhook is called by URL, not through a Service, so no
-    // restored object could make it answer.
+    // With `defer`, an undo postpones the objects whose webhook is down, if it also restores the webhook's server. Here
+    // the undo fails even so: this webhook is called by URL, not through a Service, so no restored object could make it
+    // answer.
     plane.post(HOOKS, &hooks(server.client_config("/"))).await.expect(201);
     let request = json!({"undo": id, "defer": true});
     assert_refused(plane.post(RESTORE, &request).await, 500, "failed calling webhook");

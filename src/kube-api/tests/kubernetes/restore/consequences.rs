@@ -1,5 +1,5 @@
-//! Tests the *undo* of a *command*, such as one run of kubectl. The undo also takes back what controllers and
-//! Kubernetes operators did because of the command, and reports what it could not bring back.
+//! Tests the *undo* of a *command*, the writes of one run of a program such as kubectl. The undo also takes back what
+//! controllers and Kubernetes operators did because of the command, and reports what it could not bring back.
 
 use http::Method;
 use quilt_api_types::volume_backups::REQUEST;
@@ -24,7 +24,8 @@ impl Plane {
         self.post(SETS, &set).await.expect(201)
     }
 
-    /// Does what controllers do once the claim `d-a-0` is deleted, and its StatefulSet makes another one.
+    /// Does what controllers do once the PersistentVolumeClaim `d-a-0` is deleted: releases its volume `old`, and
+    /// creates the claim again with the new volume `empty`.
     async fn recreate_claim(&self) {
         let mut claim = Value::Null;
         self.store_as("system:controller:claim", CLAIM, |stored| claim = stored.take()).await;
@@ -49,7 +50,8 @@ impl Plane {
         self.post("/apis/apps/v1/namespaces/default/controllerrevisions", &revision).await.expect(201);
     }
 
-    /// Adds a Pod of the StatefulSet `a`, whose readiness has changed too recently for any `minReadySeconds`.
+    /// Adds a Pod of the StatefulSet `a`. The Pod's condition `Ready` has a transition time in the future, so no
+    /// `minReadySeconds` has passed.
     async fn add_member(&self, name: &str, revision: &str, readiness: &str) {
         let mut member = owned_by(pod(name), &self.get(&format!("{SETS}/a")).await.expect(200));
         member["metadata"]["labels"] = json!({"controller-revision-hash": revision});

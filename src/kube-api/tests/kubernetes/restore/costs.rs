@@ -1,5 +1,5 @@
-//! Tests restores and the history of large objects. `costs.rs` of the cluster tests measures the memory that such
-//! requests take.
+//! Tests the history of changes, and *restores*, which bring objects back to an earlier state, with large objects. The
+//! memory that such requests take is measured elsewhere, in `costs.rs` of the cluster tests.
 
 use std::time::Duration;
 

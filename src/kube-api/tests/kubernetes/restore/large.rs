@@ -1,5 +1,7 @@
-//! Tests restores that take several transactions. On the leader, a `Finisher` proposes these transactions. Here each is
-//! proposed by a new `Finisher`, which, like a new leader, knows only the stored state.
+//! Tests *restores*, which bring objects back to an earlier or exported state, when they take several transactions.
+//!
+//! The request stores the list of changes, and a `Finisher` on the Raft leader then proposes the transactions that make
+//! them. Here each transaction is proposed by a new `Finisher`, which, like a new leader, knows only the stored state.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -175,8 +177,9 @@ async fn a_restore_that_could_not_finish_does_not_begin() {
     assert_eq!(plane.revision(), before);
 }
 
-/// The test stores a Pod and an object in another namespace that are not JSON, so a request that reads either fails. An
-/// undo that succeeds has not read them, so the size of the rest of the cluster cannot matter.
+/// The test stores two records that are not JSON, a Pod and an object in another namespace, so a request that reads
+/// either fails. A restore of one object succeeds, so it has read neither, and the size of the rest of the cluster
+/// cannot matter.
 #[tokio::test]
 async fn the_undo_of_one_object_reads_neither_pods_nor_other_namespaces() {
     let plane = Plane::defined().await;

@@ -1,4 +1,4 @@
-//! Tests the *switch*, a restore request that gives a PersistentVolumeClaim (*claim*) another volume.
+//! Tests the *switch*, a request to `/quilt/restore` that gives a PersistentVolumeClaim (*claim*) another volume.
 
 use http::Method;
 use quilt_values::volumes::{CREATED, SELECTED_NODE, SOURCE, USED};

@@ -139,7 +139,8 @@ async fn run_commands(plane: &Plane, rng: &mut Rng, mut model: Model) -> Vec<Wri
     writes
 }
 
-/// Runs commands, undoes a random one, and compares the outcome with the model. Returns whether the undo was made.
+/// Runs commands, undoes a random one, and compares the outcome with the model. Returns whether the undo was executed
+/// and not refused.
 async fn check_undo(plane: &Plane, rng: &mut Rng) -> bool {
     let mut without = read_state(plane).await;
     let writes = run_commands(plane, rng, without.clone()).await;
@@ -166,8 +167,8 @@ async fn check_undo(plane: &Plane, rng: &mut Rng) -> bool {
 
     let follows = |later: &&&Write| own.iter().any(|write| write.revision < later.revision && write.overlaps(later));
     let possible = BTreeSet::from_iter(others.iter().filter(follows).map(|later| later.object));
-    // A conflict is certain if a later write has set a field of the command, and the object would still differ without
-    // the command.
+    // The refusal must name an object if a later write has set a field that the command also set, and the object would
+    // still be different without the command.
     let is_certain = |object: &usize| {
         writes.iter().all(|it| it.object != *object || matches!(it.edit, Edit::Set(_, Some(_))))
             && present.get(object) != without.get(object)

@@ -1,5 +1,5 @@
 //! Tests WebSocket clients with a kubelet whose runtime, like containerd, knows neither `v5.channel.k8s.io` nor SPDY in
-//! a WebSocket.
+//! a WebSocket. The control plane translates both to plain SPDY.
 
 use std::time::Duration;
 
@@ -210,7 +210,8 @@ async fn a_terminal_gets_each_size() {
     assert_eq!(results(&mut client).await.2["status"], "Success");
 }
 
-/// A client that does not read cannot send for ever. When it reads, every byte comes back.
+/// A client that does not read the echo of its input is eventually blocked from sending. Once it reads, every byte
+/// comes back.
 #[tokio::test]
 async fn a_slow_client_holds_up_its_container_and_loses_nothing() {
     let (plane, _) = start().await;
@@ -296,7 +297,8 @@ async fn port_forwarding_is_taken_out_of_its_websocket() {
     assert!(upload == expected, "{} bytes", upload.len());
 }
 
-/// Older subprotocols are passed on to the runtime, and an agent gets all subprotocols untranslated.
+/// Subprotocols older than `v5.channel.k8s.io` are passed on to a kubelet's runtime untranslated. A node with a Quilt
+/// agent gets all subprotocols untranslated.
 #[tokio::test]
 async fn what_a_node_knows_is_not_translated() {
     let (with_kubelet, _) = start().await;
