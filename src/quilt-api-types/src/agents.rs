@@ -21,7 +21,7 @@ pub const OWN_NODE: &str = "node";
 pub const DEVICE_RESOURCES_MAX: usize = 100;
 /// The maximum of `wait_secs`, the time for which a long poll waits for a change.
 pub const WAIT_SECS_MAX: u64 = 30;
-/// The maximum of `timeout_secs`, which overrides `wait_secs`. Replicas of 0.3.0 ignore `timeout_secs`.
+/// The maximum of `timeout_secs`, which overrides `wait_secs`. Replicas of quiltd 0.3.0 ignore `timeout_secs`.
 pub const TIMEOUT_SECS_MAX: u64 = 600;
 /// The response header that names the control plane which has accepted a node's token. A restore changes this id.
 pub const CONTROL_PLANE_HEADER: &str = "x-quilt-control-plane";

@@ -10,8 +10,8 @@ use crate::history::Command;
 use crate::manifests::FieldChange;
 use crate::words::words;
 
-// Replicas of 0.4.0 report the next three facts only as notes, and the command line has to work with those replicas. So
-// these texts are part of the API, and must not change.
+// Replicas of quiltd 0.4.0 report the next three facts only as notes, and the command line has to work with those
+// replicas. So these texts are part of the API, and must not change.
 
 /// The beginning of the note on a deleted object that still has finalizers.
 pub const STAYS: &str = "it stays until its finalizers are removed";

@@ -12,7 +12,7 @@ use quilt_api_types::status::{Member, Status};
 
 /// A member that has not answered the leader for longer than this counts as down.
 const SILENCE_MS_MAX: u64 = 2_000;
-/// The feature level of 0.4.0, the oldest release that can run beside this one.
+/// The feature level of quiltd 0.4.0, the oldest release that can run beside this one.
 pub(super) const OLDEST_RELEASE_LEVEL: u32 = 3;
 
 /// Returns the member's report on restarts: `None` if the member has not reported yet, or if its release is too old.

@@ -407,7 +407,7 @@ mod tests {
         assert_eq!(accept_discovery(&HeaderMap::new()), Ok(DiscoveryForm::Legacy));
     }
 
-    /// Every version of kubectl requests protobuf, in one of two spellings.
+    /// Every version of kubectl requests protobuf, in one of these spellings.
     #[test]
     fn open_api_headers() {
         let format = |value: &str| accept_open_api(&headers(ACCEPT, value)).ok();

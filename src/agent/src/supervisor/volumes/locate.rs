@@ -105,8 +105,8 @@ pub(super) fn check_directory(path: PathBuf) -> Result<PathBuf, String> {
 
 /// Fails if `root` has a directory named after the PersistentVolume, besides the `path` that its `volumeHandle` names.
 ///
-/// Agents of 0.3.0 named the directory after the volume, whatever its handle was. If the two paths differ, only the
-/// owner of the data knows which directory is the right one.
+/// Agents of quiltd 0.3.0 named the directory after the volume, whatever its handle was. If the two paths differ, only
+/// the owner of the data knows which directory is the right one.
 pub(super) fn check_unambiguous(volume: &str, path: &Path, root: &Path) -> Result<(), String> {
     let Ok(former) = locate_persistent(volume, root) else { return Ok(()) };
     if former == path || !former.is_dir() {
