@@ -76,7 +76,8 @@ const CHECKS: [(&str, &str); 9] = [
     ("visitors", VISITOR),
     ("kubectl get --raw '/api/v1/namespaces/kube-system/services/server:http/proxy/a/b?c=d'", "/a/b?c=d []"),
     (
-        "kubectl get --raw /api/v1/namespaces/kube-system/pods/server:81/proxy/mutate 2>&1 | grep -o 'connection refused' || true",
+        "kubectl get --raw /api/v1/namespaces/kube-system/pods/server:81/proxy/mutate 2>&1 |
+            sed -E 's/.*(connection refused).*/\\1/' || true",
         "connection refused",
     ),
     ("kubectl get --raw /api/v1/nodes/host-1/proxy/healthz", "ok"),

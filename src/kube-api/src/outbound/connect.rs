@@ -10,8 +10,9 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::header::{CONNECTION, UPGRADE};
-use http::{Request, StatusCode};
+use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use quilt_streams::spdy;
@@ -37,6 +38,11 @@ const HEAD_START: Duration = Duration::from_secs(1);
 const REFUSAL_BYTES_MAX: usize = 1 << 10;
 
 pub(super) type Sender = http1::SendRequest<Full<Bytes>>;
+
+/// A byte stream to a server: a TCP connection or a port that an agent forwards, with or without TLS.
+pub(super) trait Transport: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Transport for T {}
 
 /// How a server is verified, and which client certificate it is shown.
 #[derive(Clone, PartialEq, Eq)]
@@ -73,7 +79,7 @@ pub(super) async fn open_first<'r>(
     outbound: &Outbound,
     routes: &'r [Route],
     tls: Option<&Tls>,
-) -> Result<(&'r Route, Sender), String> {
+) -> Result<(&'r Route, Box<dyn Transport>), String> {
     let tls = tls.map(Tls::connector).transpose().map_err(|error| error.to_string())?;
 
     let mut attempts = FuturesUnordered::new();
@@ -86,7 +92,7 @@ pub(super) async fn open_first<'r>(
         }
 
         match timeout(HEAD_START, attempts.next()).await {
-            Ok(Some((at, Ok(sender)))) => return Ok((&routes[at], sender)),
+            Ok(Some((at, Ok(stream)))) => return Ok((&routes[at], stream)),
             Ok(Some((0, Err(error)))) => why = error,
             Ok(None) => return Err(why),
             Ok(Some(_)) | Err(_) => {}
@@ -100,7 +106,7 @@ async fn open(
     at: usize,
     route: &Route,
     tls: Option<&(TlsConnector, ServerName<'static>)>,
-) -> (usize, Result<Sender, String>) {
+) -> (usize, Result<Box<dyn Transport>, String>) {
     let opened = async {
         match route {
             Route::Agent { node, pod, port } => secure(forward(outbound, node, pod, *port).await?, tls).await,
@@ -139,38 +145,82 @@ async fn forward(outbound: &Outbound, node: &KubeletEndpoint, pod: &str, port: u
     spdy::dial(TokioIo::new(connection), port).await.map_err(|error| error.to_string())
 }
 
-/// Adds TLS to a stream, if `tls` is set, and starts HTTP on it.
+/// Adds TLS to a stream, if `tls` is set.
 async fn secure(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    stream: impl Transport,
     tls: Option<&(TlsConnector, ServerName<'static>)>,
-) -> Result<Sender, String> {
-    let Some((connector, name)) = tls else { return speak_http(stream).await };
+) -> Result<Box<dyn Transport>, String> {
+    let Some((connector, name)) = tls else { return Ok(Box::new(stream)) };
     let secured = Box::pin(connector.connect(name.clone(), stream)).await.map_err(|error| match error.kind() {
         // An agent has passed on why it cannot connect.
         io::ErrorKind::ConnectionRefused => error.to_string(),
         _ => quilt_tls::explain_algorithms(&format!("tls: {error}")),
-    });
-    speak_http(secured?).await
+    })?;
+    Ok(Box::new(secured))
 }
 
-pub(super) async fn speak_http(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Sender, String> {
-    let (sender, connection) = http1::handshake(TokioIo::new(Box::new(stream))).await.map_err(|error| cause(&error))?;
+/// Starts HTTP on a new stream, and sends the first request. Returns the response, and the sender for later requests.
+pub(super) async fn send_first(
+    stream: Box<dyn Transport>,
+    request: Request<Full<Bytes>>,
+) -> Result<(Response<Incoming>, Sender), String> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| cause(&error))?;
+
+    // The request is queued before the connection runs. The stream may have failed already, and hyper tells the reason
+    // only to a request that it has.
+    let response = sender.send_request(request);
+
     // This task ends once the sender and the last response were dropped, or the server closes the connection.
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "a connection into a cluster failed");
         }
     });
-    Ok(sender)
+
+    let response = response.await.map_err(|error| cause(&error))?;
+    Ok((response, sender))
 }
 
-/// Returns the cause of an error. The text of hyper's own error is only "connection error".
-pub(super) fn cause(error: &hyper::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), ToString::to_string)
+/// Returns the text of the cause of an error. hyper's own errors say only "connection error" or "operation was
+/// canceled", and one of them may wrap another.
+fn cause(error: &hyper::Error) -> String {
+    let Some(source) = error.source() else { return error.to_string() };
+    match source.downcast_ref::<hyper::Error>() {
+        Some(inner) => cause(inner),
+        None => source.to_string(),
+    }
 }
 
 /// Returns the text of an I/O error, without the operating system's error number.
 fn reason(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Poll};
+
+    use tokio::io::ReadBuf;
+
+    use super::*;
+
+    /// The reading half of a forwarded port, after the agent has reported that it cannot connect.
+    struct RefusedPort;
+
+    impl AsyncRead for RefusedPort {
+        fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionRefused, "port 81: connection refused")))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stream_that_fails_before_the_request_is_written_keeps_its_reason() {
+        let stream = tokio::io::join(RefusedPort, tokio::io::sink());
+
+        let sent = send_first(Box::new(stream), Request::new(Full::default())).await;
+
+        assert_eq!(sent.err().as_deref(), Some("port 81: connection refused"));
+    }
 }

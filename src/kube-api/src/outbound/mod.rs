@@ -156,8 +156,8 @@ impl Destination<'_> {
             }
         }
 
-        let (route, mut sender) = Box::pin(connect::open_first(outbound, &routes, self.tls)).await?;
-        let response = sender.send_request(request).await.map_err(|error| connect::cause(&error))?;
+        let (route, stream) = Box::pin(connect::open_first(outbound, &routes, self.tls)).await?;
+        let (response, sender) = connect::send_first(stream, request).await?;
         idle.keep(key(route), sender);
         Ok(response)
     }

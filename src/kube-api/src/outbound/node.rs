@@ -164,15 +164,15 @@ impl KubeletEndpoint {
             failed(if self.is_kubelet { format!("{why}; {CERTIFICATE_HINT}") } else { why.to_owned() })
         })?;
 
-        let mut sender = connect::speak_http(stream).await.map_err(failed)?;
         let request = request
             .header(http::header::HOST, format!("{}:{}", self.host, self.port))
             .body(Full::new(body))
             .map_err(|error| failed(error.to_string()))?;
-        tokio::time::timeout(RESPONSE_TIMEOUT, sender.send_request(request))
-            .await
-            .map_err(|_| failed("it did not respond in time".into()))?
-            .map_err(|error| failed(error.to_string()))
+
+        let sent = tokio::time::timeout(RESPONSE_TIMEOUT, connect::send_first(Box::new(stream), request)).await;
+        let sent = sent.map_err(|_| failed("it did not respond in time".into()))?;
+        let (response, _sender) = sent.map_err(failed)?;
+        Ok(response)
     }
 
     async fn resolve_host(&self, outbound: &Outbound) -> io::Result<Vec<SocketAddr>> {
