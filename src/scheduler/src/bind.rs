@@ -82,7 +82,7 @@ impl Batch {
 
     /// Adds a binding. Returns `false`, and adds nothing, when the Pod has changed since the decision.
     pub fn add(&mut self, binding: &Binding, snapshot: &Snapshot, read: ReadRecord<'_>, now: Timestamp) -> bool {
-        let Some(key) = &binding.pod.key else { return false };
+        let key = &binding.pod.key;
         let Some(record) = read_at(read, key, binding.pod.revision) else { return false };
         let Ok(mut pod) = PartialObject::parse(key, &record, &BOUND_FIELDS) else { return false };
         let Some(node) = snapshot.node(&binding.node) else { return false };
@@ -113,9 +113,7 @@ impl Batch {
 
         let placement = field::text(&pod.value, &["metadata", "annotations", PLACEMENT_ID]).map(str::to_owned);
         self.compare(CompareSubject::Pod(key.clone()), key, binding.pod.revision);
-        if let Some(node_key) = &node.key {
-            self.compare(CompareSubject::Shared(node_key.clone()), node_key, node.revision);
-        }
+        self.compare(CompareSubject::Shared(node.key.clone()), &node.key, node.revision);
         self.push(pod.put());
 
         if let Some(uid) = &binding.pod.replaces {
@@ -135,9 +133,9 @@ impl Batch {
         now: Timestamp,
     ) {
         if let Some(old) = snapshot.pod_by_uid(replaced).filter(|old| !old.terminating)
-            && let Some(key) = &old.key
-            && let Some(mut pod) = load(read, key, old.revision)
+            && let Some(mut pod) = load(read, &old.key, old.revision)
         {
+            let key = &old.key;
             self.compare(CompareSubject::Pod(key.clone()), key, old.revision);
             let node_exists = snapshot.node(&old.node).is_some();
             let is_held = !field::items(&pod.value, &["metadata", "finalizers"]).is_empty();
@@ -149,12 +147,12 @@ impl Batch {
             }
         }
 
-        let Some((owner, pod)) = binding.pod.owner.as_ref().zip(binding.pod.key.as_ref()) else { return };
+        let Some(owner) = &binding.pod.owner else { return };
         let Some(placement) = placement else { return };
         if owner.kind != "Workload" {
             return;
         }
-        let parts = pod.parts();
+        let parts = binding.pod.key.parts();
         let Ok(key) = Key::new(parts.cluster, "quilt.sh", "workloads", parts.namespace, &owner.name) else { return };
         let Some(workload) = self.shared(&key, read) else { return };
 

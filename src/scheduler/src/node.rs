@@ -18,8 +18,7 @@ const AGENT_PODS: i64 = 110;
 pub struct Node {
     /// The summary of the stored object. The controllers share it.
     pub summary: Arc<Summary<NodeFacts>>,
-    /// `None` only for hypothetical Nodes.
-    pub key: Option<Key>,
+    pub key: Key,
     pub revision: Revision,
     /// The revision at which the Node was created.
     pub created: Revision,
@@ -119,7 +118,7 @@ impl Node {
             effect: taint.effect.clone(),
         });
         Ok(Self {
-            key: Some(meta.key.clone()),
+            key: meta.key.clone(),
             revision: meta.revision,
             created: Revision::new(record.create_revision),
             name: meta.name().to_owned(),

@@ -23,8 +23,7 @@ pub struct Pod {
     /// The summary of the stored object. The controllers and the API's indexes share it.
     pub summary: Arc<Summary<PodFacts>>,
     pub template: Arc<Template>,
-    /// `None` only for hypothetical Pods.
-    pub key: Option<Key>,
+    pub key: Key,
     pub revision: Revision,
     /// The revision at which the Pod was created.
     pub created: Revision,
@@ -114,10 +113,9 @@ impl Pod {
         if self.is_waiting() { self.nominated.as_deref() } else { None }
     }
 
-    /// The Pod's namespace. Empty for hypothetical Pods.
     #[must_use]
     pub fn namespace(&self) -> &str {
-        self.key.as_ref().map_or("", |key| key.parts().namespace)
+        self.key.parts().namespace
     }
 
     /// The uid of the Pod's owner, if the Pods of such owners are spread by default, without a spread constraint.
@@ -181,7 +179,7 @@ impl Pod {
 
         let unknown_priority = if template.has_class && !summary.node.is_empty() { i64::MAX } else { 0 };
         Ok(Self {
-            key: Some(meta.key.clone()),
+            key: meta.key.clone(),
             revision: meta.revision,
             created: Revision::new(record.create_revision),
             uid: Arc::clone(&meta.uid.0),

@@ -481,7 +481,7 @@ fn held_index(pod: &Pod) -> Option<u32> {
 
 /// The number at the end of a Pod's name.
 fn ordinal(pod: &Pod) -> Option<u32> {
-    pod.key.as_ref()?.parts().name.rsplit_once('-')?.1.parse().ok()
+    pod.key.parts().name.rsplit_once('-')?.1.parse().ok()
 }
 
 impl NodeLedger {

@@ -217,7 +217,7 @@ impl VolumeIndex {
             Err(format!("persistentvolumeclaim \"{name}\" is being deleted"))
         } else if is_ephemeral && claim.owner != *pod.uid {
             let namespace = pod.namespace();
-            let pod = pod.key.as_ref().map_or("", |key| key.parts().name);
+            let pod = pod.key.parts().name;
             Err(format!("PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"))
         } else {
             Ok((key, claim))

@@ -42,7 +42,8 @@ pub(crate) fn run(hosts: usize, pods: usize, report: &mut dyn FnMut(&str)) -> Re
             Decision::Bind { node, .. } => Some(node),
             Decision::Unschedulable(_) => None,
         };
-        if let (Some(node), Some(key)) = (&chosen, pod.key.clone()) {
+        if let Some(node) = &chosen {
+            let key = pod.key.clone();
             snapshot.put_pod(&key, Pod { node: node.as_str().into(), ..pod });
         }
         decided.push((app, chosen));

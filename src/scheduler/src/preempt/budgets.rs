@@ -66,10 +66,10 @@ impl Budgets {
 
     /// The budgets that count an eviction of `pod`.
     pub fn covering<'a>(&'a self, pod: &Pod) -> impl Iterator<Item = (&'a Key, &'a Budget)> {
-        let at = pod.key.as_ref().map(Key::parts);
-        let budgets = at.and_then(|at| self.0.get(at.namespace)).into_iter().flatten();
+        let at = pod.key.parts();
+        let budgets = self.0.get(at.namespace).into_iter().flatten();
         budgets.filter(move |(_, budget)| {
-            let is_counted = at.is_some_and(|at| budget.disrupted.contains(at.name));
+            let is_counted = budget.disrupted.contains(at.name);
             !is_counted && budget.selector.matches_labels(&pod.labels)
         })
     }

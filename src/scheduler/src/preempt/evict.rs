@@ -39,7 +39,7 @@ impl Eviction {
         read: ReadRecord<'_>,
         now: Timestamp,
     ) -> Result<AdmittedEviction, WriteBlocked> {
-        let load = |pod: &Pod| load(read, pod.key.as_ref()?, pod.revision);
+        let load = |pod: &Pod| load(read, &pod.key, pod.revision);
         let mut changed = Vec::new();
         let mut refusal = None;
         let mut note_refusal = |blocked| {

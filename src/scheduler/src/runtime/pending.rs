@@ -62,7 +62,7 @@ impl Runner {
         let mut reasons = Vec::new();
         let mut bytes = 0;
         for refused in refusals {
-            let Some(key) = refused.pod.key.clone() else { continue };
+            let key = refused.pod.key.clone();
             let is_due = self.explanations.is_due(&key, &refused.message, Instant::now()) || refused.is_stranded;
             if is_due && bytes > BATCH_BYTES {
                 self.queue_again(&[key]);

@@ -407,15 +407,14 @@ impl Runner {
     }
 
     pub(super) fn record_scheduled(&mut self, pod: &Pod, node: &str) {
-        let Some(key) = &pod.key else { return };
-        let parts = key.parts();
+        let parts = pod.key.parts();
         let message = format!("Successfully assigned {}/{} to {node}", parts.namespace, parts.name);
         self.record_event(pod, EventType::Normal, "Scheduled", message);
     }
 
     pub(super) fn record_event(&mut self, pod: &Pod, kind: EventType, reason: &'static str, message: String) {
-        let Some(key) = &pod.key else { return };
-        let regarding = ObjectReference::pod(key.parts().namespace, key.parts().name, &pod.uid);
+        let parts = pod.key.parts();
+        let regarding = ObjectReference::pod(parts.namespace, parts.name, &pod.uid);
         let recorder = if reason == BUDGET_EXCEEDED { &mut self.budget_recorder } else { &mut self.recorder };
         recorder.add("default-scheduler", PendingEvent { regarding, kind, reason, message });
     }

@@ -299,7 +299,7 @@ impl Runner {
 
     /// Puts `pod` into the snapshot as it will be after the write, and remembers its previous state.
     fn assume(&mut self, pod: Pod) {
-        let Some(key) = pod.key.clone() else { return };
+        let key = pod.key.clone();
         if let Some(before) = self.snapshot.pod(&key) {
             self.assumed.pods.push((key.clone(), before.clone()));
         }
@@ -317,7 +317,7 @@ impl Runner {
         read: ReadRecord<'_>,
         now: Timestamp,
     ) {
-        let Some(key) = &pod.key else { return };
+        let key = &pod.key;
         tracing::debug!(reason = message, "no node fits");
         self.queue.sleep(key, pod.priority, pod.created, Instant::now());
         if attempt.reviews.are_on() {
@@ -421,7 +421,7 @@ impl Runner {
 
         metrics.rejected.inc();
         for Binding { pod, node, .. } in bindings {
-            let Some(key) = pod.key.clone() else { continue };
+            let key = pod.key.clone();
             let is_unaffected = match &reason {
                 Some(CompareSubject::Pod(changed)) => *changed != key && pod.replaces.is_none(),
                 Some(CompareSubject::Shared(changed)) => {
@@ -460,9 +460,7 @@ impl Runner {
         }
         for (pod, eviction, message) in evictions {
             if is_rejected {
-                if let Some(key) = &pod.key {
-                    self.queue.retry(key, pod.priority, pod.created, Instant::now());
-                }
+                self.queue.retry(&pod.key, pod.priority, pod.created, Instant::now());
                 continue;
             }
 

@@ -135,7 +135,7 @@ fn indexed_numbers_are_those_of_a_count() {
 
     assert!(counted > 5_000, "{counted}");
 
-    for key in snapshot.pods().filter_map(|pod| pod.key.clone()).collect::<Vec<_>>() {
+    for key in snapshot.pods().map(|pod| pod.key.clone()).collect::<Vec<_>>() {
         snapshot.remove_pod(&key);
     }
     assert!(snapshot.peers().keeps_nothing(), "{:?}", snapshot.peers());

@@ -59,7 +59,7 @@ fn bindings(view: &View, mut snapshot: Snapshot, compares: Compares) -> Txn {
     let waiting: Vec<Pod> = snapshot.pods().filter(|pod| pod.is_waiting()).cloned().collect();
     for pod in waiting {
         let Decision::Bind { node, gpus } = decide(&snapshot, &pod) else { continue };
-        let key = pod.key.clone().expect("stored");
+        let key = pod.key.clone();
         let binding = Binding { pod: pod.clone(), node: node.clone(), gpus, index: None, metadata: Value::Null };
         if batch.add(&binding, &snapshot, &read, NOW) {
             snapshot.put_pod(&key, Pod { node: node.into(), ..pod });

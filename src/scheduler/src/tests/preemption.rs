@@ -49,7 +49,7 @@ fn eviction(preemptor: &mut Preemptor, snapshot: &Snapshot, pod: &Pod) -> Result
 fn outcome(preemptor: &mut Preemptor, snapshot: &Snapshot, pod: &Pod) -> String {
     assert!(chosen(decide(snapshot, pod)).contains("nodes are available"), "it fits without an eviction");
     let names = |Eviction { node, victims, .. }| {
-        let names = victims.iter().filter_map(|victim| Some(victim.key.as_ref()?.parts().name.to_owned()));
+        let names = victims.iter().map(|victim| victim.key.parts().name.to_owned());
         format!("{node}: {}", names.collect::<Vec<_>>().join(" "))
     };
     eviction(preemptor, snapshot, pod).map_or_else(|reason| reason, names)

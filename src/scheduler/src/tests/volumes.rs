@@ -92,7 +92,7 @@ fn a_claim_for_one_pod_has_one_pod() {
     };
     let victims: Vec<_> = eviction.victims.iter().map(|victim| victim.key.clone()).collect();
     assert_eq!(eviction.node, "b");
-    assert_eq!(victims, [Some(pod_key("first"))]);
+    assert_eq!(victims, [pod_key("first")]);
 
     put(&mut snapshot, "first", Pod { terminating: true, ..using("first", "data") }, "b");
     assert_eq!(chosen(decide(&snapshot, &second)), taken, "it still runs");
