@@ -1,5 +1,5 @@
-//! Requests that a replica sends to the Raft leader, and their replies. These services keep their data only in the
-//! leader's memory, or run only on the leader.
+//! Requests that a replica sends to the Raft leader, and their replies. The services that answer them keep their
+//! data only in the leader's memory, or run only on the leader.
 //!
 //! Replicas of two releases exchange them during a rolling upgrade. They travel as JSON, so a field may be added with a
 //! default, and none may be renamed or removed.

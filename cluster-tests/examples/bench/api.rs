@@ -10,8 +10,8 @@ use serde_json::json;
 
 /// Benchmark the Kubernetes API of three replicas of quiltd, paired with three members of etcd.
 ///
-/// Slices of both alternate on the same disk. The first rows are the CPU time of the servers for each request,
-/// which other work on the host hardly changes. Latencies need an idle host.
+/// The two sides use the same disk, and get load in turn. The first rows are the CPU time of the servers for each
+/// request, which other work on the host hardly changes. Latencies need an idle host.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
@@ -22,13 +22,13 @@ pub(crate) struct Arguments {
     /// The number of objects that are read one at a time.
     #[arg(long, value_name = "N")]
     keys: Option<u64>,
-    /// The number of hostile schemas.
+    /// The number of custom resource definitions whose schemas are as costly to check as quiltd accepts.
     #[arg(long, value_name = "N")]
     hostile: Option<usize>,
     /// The number of kinds with schemas of a megabyte.
     #[arg(long, value_name = "N")]
     large_kinds: Option<usize>,
-    /// The size of floods, in percent of the full one.
+    /// The size of the floods of requests that one tenant sends, in percent of their full size.
     #[arg(long, value_name = "N")]
     flood_percent: Option<usize>,
     /// The MiB that are added to the state before it is backed up.

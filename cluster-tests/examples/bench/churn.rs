@@ -8,9 +8,10 @@ use cluster_tests::bench::churn::judge::{SAMPLES_MIN, Trend, find_trends};
 use cluster_tests::bench::options::Common;
 use serde_json::json;
 
-/// Create and delete clusters, namespaces, definitions, Jobs and nodes on three replicas, at a constant size.
+/// Create and delete clusters, namespaces, custom resource definitions, Jobs and nodes on three replicas.
 ///
-/// It fails unless memory, descriptors, disk and idle CPU time level off.
+/// The number of objects stays the same. The run fails unless memory, file descriptors, disk and idle CPU time level
+/// off.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// How long to run. Events are kept for an hour, so a run of less than two hours may fail without a leak.

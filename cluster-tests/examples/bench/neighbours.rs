@@ -15,7 +15,7 @@ const ROUNDS_QUICK: usize = 50;
 /// the p99 and hide every shorter delay.
 const BATCHED_REQUEST: &str = "heartbeat";
 
-/// Measure a quiet tenant alone, and beside four tenants that use every route slowly, hugely and often.
+/// Measure a quiet tenant alone, and beside four tenants that send slow, huge and frequent requests to every route.
 ///
 /// It fails if the quiet tenant gets a refusal, or a replica needs more than 2 GiB. Latencies need an idle host.
 #[derive(Debug, clap::Args)]

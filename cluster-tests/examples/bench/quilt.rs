@@ -7,10 +7,11 @@ use cluster_tests::bench::options::{Common, Selection};
 use cluster_tests::bench::quilt::{self, Plan};
 use serde_json::json;
 
-/// Measure what many nodes, their placements and manifests cost three replicas of quiltd.
+/// Measure the CPU time and memory that three replicas of quiltd need for many nodes.
 ///
-/// Simulated nodes register, send heartbeats and poll, each over a connection of its own. In the end the leader is
-/// killed, and no node may count as not ready for that. All figures are CPU time and memory of the servers.
+/// Simulated nodes register, send heartbeats and poll for their placements (the instances of workloads that they must
+/// run), each over a connection of its own. A client applies manifests, which are files of many objects. In the end the
+/// leader is killed, and every node must stay ready.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]

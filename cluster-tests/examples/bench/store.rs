@@ -11,8 +11,9 @@ use serde_json::json;
 
 /// Benchmark the store of three replicas of quiltd side by side with three members of etcd.
 ///
-/// Slices of both alternate on the same disk. The result has the medians of the ratios of neighbouring slices with
-/// their 95 % intervals, and counts. Closed loop unless --rate is given.
+/// The two sides use the same disk, and get load in turn, for short periods (slices). Each slice is compared with the
+/// other side's next one, and the result has the median of these ratios with its 95 % confidence interval. Without
+/// --rate, a client sends its next request when the last one is answered (closed loop).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]

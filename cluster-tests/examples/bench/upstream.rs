@@ -12,9 +12,9 @@ use serde_json::json;
 
 /// Compare three replicas with three etcd, three kube-apiserver, a controller manager and a scheduler.
 ///
-/// Both get the same work in alternating slices, from clients that decode and check the answers. Most rows are the CPU
-/// time of all servers for one operation. Each row is printed when it is done. The rows kubelets and failover-pods
-/// take more than half of the time.
+/// Both sides get the same work in turn, for short periods (slices), from clients that decode and check the answers.
+/// Most rows are the CPU time of all servers for one operation. Each row is printed when it is done. The rows
+/// `kubelets` and `failover-pods` take more than half of the time.
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("Rows: {}", upstream::names().collect::<Vec<_>>().join(", ")))]
 pub(crate) struct Arguments {
@@ -32,7 +32,7 @@ pub(crate) struct Arguments {
     /// The number of Pods that are listed [default: 10000]. A label selects 30 of them, and a node has 100.
     #[arg(long, value_name = "N")]
     pods: Option<usize>,
-    /// The number of watchers by node [default: 1000]. There are 30 % as many by label.
+    /// The number of watches that select Pods by node [default: 1000]. 30 % as many select them by label.
     #[arg(long, value_name = "N")]
     watchers: Option<usize>,
     /// The number of simulated kubelets, with 10 Pods each [default: 5000].

@@ -17,7 +17,7 @@ use crate::base::peer::{Hello, PingRequest};
 /// A healthy replica answers within milliseconds, and within this time over a bad network.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The identity under which the members are contacted.
+/// The identity of a replica, which the process borrows to contact the other members.
 pub struct Probe<'a> {
     pub id: ReplicaId,
     pub cluster: &'a str,

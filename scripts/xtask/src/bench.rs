@@ -27,7 +27,7 @@ pub(crate) enum Bench {
     Schedule(Args),
     /// An agent with real containers, compared with kubelet, kube-proxy and CoreDNS.
     Node(Args),
-    /// A quiet tenant alone, and beside four tenants that use every route slowly, hugely and often.
+    /// A quiet tenant alone, and beside four tenants that send slow, huge and frequent requests to every route.
     Neighbours(Args),
     /// Two hours of churn on three replicas, whose memory, descriptors, disk and idle CPU time must level off.
     Churn(Args),

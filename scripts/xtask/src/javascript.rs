@@ -22,7 +22,7 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Checks third-party files, formatting, lints and types.
+/// Checks formatting, lints and types, and that third-party files equal those of their npm packages.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     run_script(workspace, "check")
 }

@@ -108,7 +108,7 @@ pub(super) async fn create(servers: &Servers, count: usize) -> Result<Vec<Figure
 mod tests {
     use super::*;
 
-    /// A definition is about a megabyte, and less than the largest object that is stored.
+    /// A definition is about a megabyte, and below the limit for a stored object.
     #[test]
     fn definitions_are_large() {
         let bytes = schema().to_string().len();

@@ -64,7 +64,7 @@ async fn a_deleted_pod_that_had_not_finished_runs_again() {
 
 /// After a lost response the agent sends its status reports again, and a *full* heartbeat, which has the fields that
 /// the usual short one omits, such as the kubelet port. It does so because the control plane may have been restored
-/// from a backup. That backup may have another port of the node, or a deleted Pod whose end the agent has already
+/// from a backup. That backup may have an older kubelet port, or a deleted Pod whose end the agent has already
 /// reported.
 #[tokio::test]
 async fn an_interruption_makes_the_agent_report_again() {

@@ -27,7 +27,7 @@ pub struct Parsers {
 pub enum Place {
     /// On the thread of its caller.
     Here,
-    /// On a worker thread, taking turns with the other long work of `holder`.
+    /// On a worker thread, taking turns with the other long work of `holder`, the sender or tenant that pays for it.
     Apart { gate: Arc<Gate>, holder: Holder },
 }
 

@@ -56,8 +56,8 @@ fn read_ca_digest(headers: &HeaderMap) -> Option<&str> {
     Digest::from_hex(text).map(|_| text)
 }
 
-/// Reads the header in which an agent that was asked to restart reports on the last such request. Only agents that
-/// support restart requests send it.
+/// Reads the header in which an agent names the last request to restart that it got, and says why it has not restarted.
+/// Only agents that support such requests send it.
 fn read_restart(headers: &HeaderMap) -> Option<Value> {
     let text = headers.get(restart::HEADER)?.to_str().ok()?;
     Some(text.get(..restart::HEADER_BYTES_MAX).unwrap_or(text).into())
@@ -168,10 +168,12 @@ pub(crate) async fn heartbeat(
     }
 }
 
-/// Puts the taints `not-ready` and `unreachable` of `before` back into `node`, for the node controller to remove. The
-/// heartbeat of a node that comes back then changes only the Node's status, so it does not call an admission webhook
-/// for changes of the Node's spec. Such a webhook may run on this very node, and cannot be reached until the node is
-/// ready. If the heartbeat needed it, the node would never become ready.
+/// Puts the taints `not-ready` and `unreachable` of `before` back into `node`, for the node controller to remove,
+/// unless other taints have changed too.
+///
+/// The heartbeat of a node that comes back then changes only the Node's status, so it does not call an admission
+/// webhook for changes of the Node's spec. Such a webhook may run on this very node, and cannot be reached until the
+/// node is ready. If the heartbeat needed it, the node would never become ready.
 fn leave_taints_to_controller(node: &mut Value, before: &Value) {
     const TAINTS: [&str; 2] = ["spec", "taints"];
     let is_absence_taint = |taint: &Value| {

@@ -1,4 +1,5 @@
-//! Defaults of Services, Endpoints and EndpointSlices. Addresses and node ports are allocated by the API.
+//! Sets the defaults of Services, Endpoints and EndpointSlices, and completes an update of a Service from the stored
+//! one. Addresses and node ports are allocated by the API.
 
 use std::collections::{BTreeMap, BTreeSet};
 
