@@ -1,5 +1,5 @@
-//! A small HTTP client of one replica, for the Kubernetes and the Quilt API. It never retries, so that tests see what
-//! clients of a running replica see.
+//! A small HTTP client of one replica, for the Kubernetes API and for quiltd's own REST API. It never retries, so that
+//! tests see what clients of a running replica see.
 
 use std::time::Duration;
 

@@ -1,6 +1,9 @@
 //! Checks that health agrees with service: a replica that serves must say so, and a replica that cannot serve must not
 //! claim to. What `/readyz` and the status of each replica say is compared with the reads and writes that the replicas
 //! have answered at the same time.
+//!
+//! The *status* is a replica's answer to `/api/admin/status`. A replica *serves* if it has recently answered both a
+//! read and a write.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +13,8 @@ use crate::oracle::{Promise, Violation};
 
 /// The longest time for which health and service may disagree.
 pub(super) const AGREES_WITHIN: Duration = Duration::from_secs(15);
-/// The longest time for which a replica that cannot read may claim to be healthy. It checks its contact with the leader
-/// once a second, and gives up after five.
+/// The longest time for which a replica that cannot read may claim to be healthy. A replica checks its contact with the
+/// leader once a second, and considers the contact lost after five seconds.
 const NOTICED_WITHIN: Duration = Duration::from_secs(8);
 
 /// Extracts one claim from what a replica says about itself. Returns `None` if the replica has not answered.
@@ -138,6 +141,8 @@ fn find_longest(conduct: &Conduct, is_wrong: impl Fn(&Health, Instant) -> bool) 
 
 #[cfg(test)]
 mod tests {
+    // In the strings of these tests, each letter is one second of a replica. The replica serves both reads and writes
+    // (`b`), only reads (`r`) or nothing (`n`). With a capital letter it says that it is ready.
     use super::super::observer::make_record;
     use super::*;
 

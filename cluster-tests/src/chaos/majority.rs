@@ -79,8 +79,8 @@ impl Majority {
     }
 
     /// Fails if too many members have failed a request that began after `since`. If all members have answered every
-    /// readiness check meanwhile, an overloaded host cannot be the cause, and the error is a [`Failure`] of the
-    /// product.
+    /// readiness check meanwhile, an overloaded host cannot be the cause, and the error is a [`Failure`], which blames
+    /// quiltd.
     pub(super) fn check_requests(&self, record: &Record, since: Instant) -> Result<()> {
         let mut failing = Vec::new();
         let mut was_silent = false;
@@ -110,6 +110,8 @@ impl Majority {
 
 #[cfg(test)]
 mod tests {
+    // In the strings of these tests, each letter is one second of a replica. The replica serves both reads and writes
+    // (`b`), only reads (`r`) or nothing (`n`). With a capital letter it says that it is ready.
     use super::super::observer::make_record;
     use super::*;
 

@@ -51,14 +51,14 @@ pub(super) struct Health {
     pub(super) status: Option<StatusClaims>,
 }
 
-/// The fields of a replica's admin status that are compared with its service.
+/// The fields of a replica's answer to `/api/admin/status` that are compared with how it serves reads and writes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct StatusClaims {
     /// Whether the replica is in contact with a leader.
     pub(super) has_contact: bool,
     pub(super) leads: bool,
     pub(super) term: u64,
-    /// Whether the summary says `healthy`, which only that of a leader does.
+    /// Whether the field `summary` starts with `healthy`. Only a leader's summary can.
     pub(super) is_healthy: bool,
     pub(super) failures_tolerated: u64,
     pub(super) voters: Vec<u64>,
@@ -114,7 +114,8 @@ async fn change_config_map(client: &Client) -> Result<Reply> {
 
 fn read_claims(status: &Value) -> StatusClaims {
     StatusClaims {
-        // Knowing a leader is not enough: the field `contact` must be `held`, or absent, as it is in early releases.
+        // Knowing a leader is not enough: the field `contact` must be `held`, or absent, as it is in early releases of
+        // quiltd.
         has_contact: !status["leader"].is_null() && status["contact"].as_str().is_none_or(|contact| contact == "held"),
         leads: status["leader"] == status["id"],
         term: status["term"].as_u64().unwrap_or(0),

@@ -1,5 +1,5 @@
-//! Samples the load, the latency, the leader and the memory during a run, for its chart and for the progress display.
-//! On a terminal the display is one line that is updated; elsewhere a new line is printed now and then.
+//! Samples the load, the latency, the leader and the memory during a chaos run, for its chart and for the progress
+//! display. On a terminal the display is one line that is updated; elsewhere a new line is printed now and then.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
@@ -46,7 +46,7 @@ pub struct Sample {
     pub rate: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
-    /// The age of the oldest step of the load's clients that has not finished.
+    /// The age of the oldest unfinished action of a client, such as a read followed by an update.
     pub waiting_ms: f64,
     pub leader: Option<u64>,
     /// The highest term that any replica reports.

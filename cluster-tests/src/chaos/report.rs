@@ -14,7 +14,8 @@ use super::run::{Outcome, RunReport};
 use super::timeline;
 use crate::oracle::Promise;
 
-/// A summary mentions the CPU and disk time that the host withheld only if it is above this.
+/// The summary of a run mentions how long the replicas waited for the CPU or the disk of an overloaded host only if
+/// that time is above this limit.
 const WITHHELD_REPORTED_MS: u64 = 500;
 /// The version of the JSON format. Fields are only ever added.
 const VERSION: u32 = 1;

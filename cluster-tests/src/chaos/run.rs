@@ -6,7 +6,8 @@
 //!
 //! The *history* is the record of the clients' requests and answers. A *promise* is a guarantee that quiltd documents.
 //! A run is *void* if it proves nothing. An operator begins a new *epoch* by recovering the control plane after a lost
-//! quorum, which may lose writes. The *observer* probes the service and the health of each replica.
+//! quorum, which may lose writes. The *observer* probes the service and the health of each replica. The *bystanders*
+//! are Pods on healthy nodes, which no fault of the control plane may evict.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -88,13 +89,13 @@ impl Default for Limits {
 pub struct Setting {
     pub replicas: u16,
     pub binary: PathBuf,
-    /// The previous build. Runs that need it are void without it.
+    /// The previous build of quiltd, from which upgrades start. Runs that need it are void without it.
     pub previous: Option<PathBuf>,
     /// The fault shim, a library that injects disk and clock faults. Runs that need it are void without it.
     pub shim: Option<PathBuf>,
     /// Requests per second.
     pub rate: f64,
-    /// The factor for the duration of faults and pauses.
+    /// The factor by which the durations of faults and of calm periods are multiplied.
     pub stretch: u64,
     pub limits: Limits,
     /// If set, the run has random phases instead of the scenario's own.
@@ -149,7 +150,7 @@ pub struct RunReport {
     /// The peak memory of the harness.
     pub memory_mib: u64,
     pub memory: Memory,
-    /// What clients saw and what the status said under a lasting fault.
+    /// What clients saw and what the status said under a fault that outlasts every timeout.
     pub symptoms: Option<Symptoms>,
     /// The directory with the logs and the data, if it was kept.
     pub kept: Option<PathBuf>,
@@ -445,8 +446,8 @@ impl Run<'_> {
         judging: &mut Judging,
         found: &mut Vec<Violation>,
     ) -> Result<()> {
-        // Collect the reasons for which single phases prove nothing apart from those of the run. One fault without
-        // effect must not make a run with hundreds of faults void.
+        // The reasons why single phases prove nothing are kept out of `self.void`, because one fault without effect
+        // must not make a run with hundreds of faults void.
         let mut phase_voids = Vec::new();
         while self.begun.elapsed() < soak.lasts && self.violations.is_empty() && found.is_empty() && judging.passed() {
             let phase = soak.next(cluster, &mut self.rng);
@@ -584,7 +585,8 @@ impl Run<'_> {
         Majority::find(cluster, candidates, &faults)
     }
 
-    /// Waits until each member of the majority that these faults leave has served, if they leave one.
+    /// If these faults leave a majority of the replicas intact, waits until its members have served. Notes every
+    /// replica that need not serve as impaired.
     async fn wait_for_majority(&mut self, cluster: &Cluster, in_force: &[InForce]) {
         let majority = self.find_majority(cluster, in_force);
         if let Some(majority) = &majority

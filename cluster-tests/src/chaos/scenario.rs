@@ -1,7 +1,8 @@
 //! [`SCENARIOS`]: all chaos scenarios as data. A scenario is a list of phases. In each phase faults begin one after the
 //! other, are in force together for a while, and end. The seed determines the times and the affected replicas.
 //!
-//! A *promise* is a guarantee that quiltd documents, which a scenario checks.
+//! A *promise* is a guarantee that quiltd documents, which a scenario checks. `G1`, `G2` and so on are the numbers of
+//! the promises in `docs/operate/chaos.md`.
 
 use std::ops::Range;
 
@@ -17,7 +18,8 @@ use Work::{Both, Objects, Quilt, Rollout};
 pub enum Work {
     /// `ConfigMaps`: compare-and-set, patches, lists, watches.
     Objects,
-    /// Workloads with idempotency keys, and join tokens that are used too often or after their expiry.
+    /// Requests to quiltd's own REST API, the Quilt API: workloads with idempotency keys, and join tokens (with which
+    /// nodes register) that are used too often or after their expiry.
     Quilt,
     /// [`Work::Objects`] and [`Work::Quilt`] at half the rate each.
     Both,
@@ -97,7 +99,7 @@ impl Scenario {
         self.faults().any(Fault::needs_shim)
     }
 
-    /// Whether the scenario needs the previous build.
+    /// Whether the scenario needs the previous build of quiltd, from which upgrades start.
     #[must_use]
     pub fn needs_previous(&self) -> bool {
         self.faults().any(Fault::needs_previous)
@@ -140,14 +142,16 @@ const fn with_five_replicas(mut base: Scenario) -> Scenario {
     base
 }
 
-/// The time after which a token of one minute has expired, whatever clocks do.
+/// The time after which a join token that is valid for one minute has expired, even if a fault has changed the clocks.
 const TOKENS_END_MS: u64 = 74_000;
 
 /// The duration of an outage. It is longer than a replica may take to report that it cannot serve. It is also longer
-/// than the node timeout of the cluster in which every run checks that no Pod is evicted.
+/// than the seven seconds without a heartbeat after which Pods are evicted in a separate tenant's cluster, where every
+/// run checks that no fault evicts a Pod.
 const OUTAGE_MS: Range<u64> = 10_000..11_000;
 
-/// The duration of a firewall fault, which is longer than a leader may take to hand over.
+/// The duration of a firewall fault, which is longer than a leader may take to hand its leadership over to another
+/// replica.
 const FIREWALL_MS: Range<u64> = 6_000..6_500;
 
 /// The duration of a lasting fault, which is longer than every timeout of a replica. The longest timeout is for a

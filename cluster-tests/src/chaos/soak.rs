@@ -1,4 +1,4 @@
-//! [`Soak`]: a long chaos run, in which one control plane gets the phases of all scenarios in random order.
+//! [`Soak`]: a long chaos run, in which one control plane gets phases of the chosen scenarios in random order.
 //!
 //! A *phase* is a set of faults that are in force together. A run is *void* if it proves nothing.
 
@@ -33,7 +33,11 @@ pub struct Soak {
 }
 
 impl Soak {
-    /// Collects the short phases of the scenarios that need no special set-up. Returns `None` if there are none.
+    /// Collects the phases that a soak can draw from the `chosen` scenarios. Returns `None` if there are none.
+    ///
+    /// It leaves out the scenarios that need further server arguments or the previous build of quiltd. It also leaves
+    /// out the phases that have no fault, that outlast every timeout, or after which an operator has to recover a lost
+    /// quorum.
     #[must_use]
     pub fn of(chosen: &[&'static Scenario], lasts: Duration) -> Option<Self> {
         let plain = chosen.iter().filter(|scenario| scenario.arguments.is_empty() && !scenario.needs_previous());
@@ -44,8 +48,8 @@ impl Soak {
         (!phases.is_empty()).then_some(Self { lasts, phases })
     }
 
-    /// Draws the next phase. Phases that replace a replica are left out once the harness runs short of addresses, since
-    /// ids of replicas are never reused.
+    /// Draws the next phase. Phases that add a replica are left out once the harness runs short of loopback addresses.
+    /// A replica's address follows from its id, and ids are never reused.
     pub(super) fn next(&self, cluster: &Cluster, rng: &mut Rng) -> &'static Phase {
         let fits =
             |phase: &&&Phase| cluster.has_numbers_left() || !phase.faults.iter().any(|fault| fault.may_replace());

@@ -1,5 +1,5 @@
 //! Generates the manual's table of lasting faults, which are faults that outlast every timeout. Each row puts into
-//! words what the [observer](super::observer) has recorded under one.
+//! words what the [observer](super::observer), which keeps probing every replica, has recorded under one such fault.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -140,6 +140,8 @@ fn format_start(start: Instant, time: &Range<Instant>) -> String {
 
 #[cfg(test)]
 mod tests {
+    // In the strings of these tests, each letter is one second of a replica. The replica serves both reads and writes
+    // (`b`), only reads (`r`) or nothing (`n`). With a capital letter it says that it is ready.
     use super::super::observer::make_record;
     use super::*;
 

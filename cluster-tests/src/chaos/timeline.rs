@@ -99,7 +99,7 @@ impl Chart<'_> {
         ));
     }
 
-    /// Draws one bar for each run of samples with the same leader.
+    /// Draws one bar for each sequence of consecutive samples with the same leader.
     fn draw_leaders(&mut self, top: f64) {
         self.add(&format!("<text x=\"4\" y=\"{:.1}\">leader</text>", top + 12.0));
         let mut samples = self.report.samples.iter().peekable();

@@ -1,4 +1,6 @@
 //! Starts a cluster with `quiltd dev`, and takes control of the replicas that it lists in `dev.json`.
+//!
+//! `quiltd dev` runs replicas and node agents as local processes, and describes them in that file.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -74,7 +76,8 @@ impl Cluster {
 
     /// Returns the process of `quiltd dev` itself.
     pub fn dev(&self) -> Result<&Process> {
-        // A cluster with fault proxies is not started by `quiltd dev`, and `supervisors` then holds its agents.
+        // A cluster whose connections go through proxies that inject faults is not started by `quiltd dev`, and
+        // `supervisors` then holds its agents.
         let dev = if self.proxies.is_none() { self.supervisors.first() } else { None };
         dev.context("quiltd dev did not start this cluster")
     }

@@ -1,4 +1,5 @@
-//! [`Cluster`]: replicas and agents as real processes, which can be killed, paused and restarted.
+//! [`Cluster`]: replicas and agents (quiltd's counterpart of the kubelet) as real processes, which can be killed,
+//! paused and restarted.
 //!
 //! `quiltd dev` starts them, unless the [`Plan`] asks for fault proxies, which are TCP proxies that let a test break
 //! the network. [`Standalone`] is a single replica that a test starts beside a cluster.
@@ -151,12 +152,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Turns off the request limits, since tests send more requests than people do. The change is sent to every
-    /// replica, so that each has applied it when this returns.
+    /// Turns off quiltd's limits on requests, since tests send more requests than people do. The change is sent to
+    /// every replica, so that each has applied it when this returns.
     async fn lift_limits(&self) -> Result<()> {
         for id in self.ids() {
             let answer = self.admin(id)?.patch("/api/admin/limits", &json!({"enabled": false})).await?;
-            // Earlier releases have no limits.
+            // Earlier releases of quiltd have no request limits, and answer 404.
             ensure!(matches!(answer.status.as_u16(), 200 | 404), "the limits cannot be lifted: {}", answer.body);
         }
         Ok(())

@@ -315,7 +315,8 @@ impl Cluster {
         Ok(numbers.max().unwrap_or(0) + 1)
     }
 
-    /// Whether there are addresses for one more replica, and for a replacement of each running one.
+    /// Whether enough ids are left for new replicas: more than twice as many as the cluster started with. An id must
+    /// fit into the last byte of its proxy's address.
     #[must_use]
     pub fn has_numbers_left(&self) -> bool {
         let id_max = u16::from(u8::MAX) - PROXY_HOST_OFFSET;

@@ -9,10 +9,11 @@ use serde_json::Value;
 use super::{Cluster, condition, items, text};
 use crate::wait::{LIMIT, until};
 
-/// Behind fault proxies, a replica that does not report its status within this time counts as unavailable.
+/// In a cluster with proxies that inject network faults, a replica that does not report its status within this time
+/// counts as unavailable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest wait for `/readyz`. It is far above [`STATUS_TIMEOUT`], because on an overloaded host every attempt
-/// would exceed that. Callers have their own time limits, which allow for such a host.
+/// would exceed that shorter limit. Callers have their own time limits, which allow for such a host.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Cluster {

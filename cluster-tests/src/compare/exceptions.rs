@@ -1,5 +1,7 @@
 //! [`Differences`]: the table of the ways in which quiltd deliberately differs from Kubernetes. A comparison looks up
 //! each of its findings (one difference between two answers) here, and reports only the findings that no row explains.
+//!
+//! A *case* is one named test of a comparison, such as a request or a scenario.
 
 use std::path::Path;
 
@@ -11,7 +13,8 @@ use super::{matches, read};
 
 const TABLE: &str = "src/objects/differences.yaml";
 
-/// The whole table, with one section for each of the three comparisons.
+/// The whole table, with one section for each of the three comparisons with Kubernetes: of the API server, of the node
+/// agent, and of the controllers.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Differences {

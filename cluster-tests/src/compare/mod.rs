@@ -2,8 +2,8 @@
 //! kube-apiserver and to quiltd, and compares the answers. [`node`] compares an agent with a kubelet, and
 //! [`controllers`] compares the controllers. `docs/extend/comparisons.md` describes them.
 //!
-//! A *finding* is one difference between two answers. It is *deliberate* if a row of the [`Exceptions`] explains it,
-//! and *unwanted* otherwise.
+//! A *case* is one request. A *finding* is one difference between two answers. It is *deliberate* if a row of the
+//! [`Exceptions`] explains it, and *unwanted* otherwise.
 
 mod answer;
 pub mod controllers;
@@ -31,7 +31,7 @@ use self::server::{Reply, Server};
 pub use self::suite::Selection;
 use self::suite::{Group, Suite};
 
-/// The directory with the objects, the other requests and the recording.
+/// The directory with the objects and the requests that both servers get, and with the recording of upstream's answers.
 const FILES: &str = "cluster-tests/compare";
 
 #[derive(Debug)]

@@ -1,5 +1,8 @@
 //! Lists the *mutations* of a valid object: every way to remove, add or change one of its fields, chosen by the field's
-//! type. Many mutations make the object invalid, and so they exercise the validation of both servers.
+//! type.
+//!
+//! Many mutations make the object invalid, and so they exercise the validation of kube-apiserver and of quiltd, whose
+//! answers are compared.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
-//! [`Actor`]: carries out the actions of one run (a scenario that is being played), as a user and the nodes would. It
-//! sends the requests that create, patch, delete and evict objects, and it directs the scripted kubelets.
+//! [`Actor`]: carries out the actions of one run (a scenario that is being played), as a user and the nodes would.
+//!
+//! Scenarios compare quiltd's controllers with those of Kubernetes. The actor sends the requests that create, patch,
+//! delete and evict objects. It also directs the *scripted kubelets*, which report the status of Pods and run nothing.
 //!
 //! `$NS` stands for the run's namespace. The *mirror* is the run's copy of its objects, fed by watches. *Upstream* is
 //! Kubernetes' own control plane, and a *pulse* is one round trip through the controllers.

@@ -1,6 +1,7 @@
-//! Handles CertificateSigningRequests in the comparison of controllers. It turns a scenario's short description of a
-//! request into a real one, and it describes an issued certificate in a form that can be compared between quiltd and
-//! Kubernetes ("upstream").
+//! Handles CertificateSigningRequests in the comparison of quiltd's controllers with those of Kubernetes ("upstream").
+//!
+//! This file turns a scenario's short description of a request into a real one, and it describes an issued certificate
+//! in a form that can be compared between the two.
 
 use std::collections::BTreeSet;
 

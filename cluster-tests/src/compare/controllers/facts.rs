@@ -14,7 +14,7 @@ pub(super) type Fields = BTreeMap<String, String>;
 
 /// The subject with the answers to a step's requests, and other facts about the step itself.
 pub(super) const STEP: &str = "Step";
-/// The field of [`STEP`] with the number of writes that controllers have made in the run.
+/// The field of [`STEP`] with the number of writes that controllers have made since the scenario began.
 pub(super) const WRITES: &str = "writes";
 /// The field of [`STEP`] that is set if the state that the step waits for has not come.
 pub(super) const UNTIL: &str = "until";
@@ -61,7 +61,8 @@ impl Facts {
         }
 
         for subject in ours.0.keys().filter(|subject| !self.0.contains_key(*subject)) {
-            // A write that only quiltd makes is no finding. It is one if upstream makes it with another account.
+            // A write that only quiltd makes is no finding. A write that upstream makes too, but with another account,
+            // is a finding.
             if !subject.starts_with("Writer ") || self.has_write_of(subject) {
                 findings.push(format!("{subject}: {ABSENT} => present"));
             }

@@ -1,6 +1,8 @@
-//! [`Kubelets`]: stands in for the kubelets while a scenario of the controllers' comparison is played. No container
-//! runs. The scripted kubelets only report the status of Pods, and remove Pods that are terminating. A Pod's state
-//! follows from words in its image's name, unless a step of the scenario sets it.
+//! [`Kubelets`]: stands in for the kubelets while a scenario is played in the comparison of quiltd's controllers with
+//! those of Kubernetes.
+//!
+//! No container runs. The scripted kubelets only report the status of Pods, and remove Pods that are terminating. A
+//! Pod's state follows from words in its image's name, unless a step of the scenario sets it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -46,7 +48,8 @@ pub(super) struct ScriptedPod {
     /// The state that a step has set. Without one, the name of the image decides.
     pub state: Option<ProgramState>,
     pub restarts: u32,
-    /// Whether a step has allowed the removal of a Pod whose image says `linger`.
+    /// Whether a step has allowed the removal of the Pod. A Pod with `linger` in its image's name stays terminating
+    /// until then.
     pub is_released: bool,
     /// The last report, which is not repeated.
     pub reported: Option<PodReport>,
@@ -69,7 +72,7 @@ enum Duty {
     Remove(Value),
 }
 
-/// Runs the kubelets of one run until a request fails.
+/// Runs the kubelets for one play of a scenario, until a request fails.
 pub(super) async fn serve(scene: &Scene) -> Result<Infallible> {
     loop {
         let duties = list_duties(scene);

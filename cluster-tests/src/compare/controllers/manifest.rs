@@ -1,5 +1,8 @@
-//! Expands the abbreviated objects in the scenarios of the controllers' comparison into complete manifests, and builds
-//! the Node objects of scripted nodes. A *run* is one play of a scenario, and `$NS` stands for its namespace.
+//! Expands the abbreviated objects of a scenario into complete manifests, and builds the Node objects of its simulated
+//! nodes.
+//!
+//! Scenarios compare quiltd's controllers with those of Kubernetes. A *run* is one play of a scenario, and `$NS` stands
+//! for its namespace.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,5 @@
-//! Serves the metrics that the scenarios of the controllers' comparison give to HorizontalPodAutoscalers.
+//! Serves the metrics that scenarios give to HorizontalPodAutoscalers in the comparison of quiltd's controllers with
+//! those of Kubernetes.
 //!
 //! Both quiltd and Kubernetes ("upstream") read custom and external metrics from aggregated APIs. Upstream also reads
 //! CPU and memory from an aggregated API, whereas quiltd reads them from kubelets. A [`Scene`] holds the state of one
@@ -232,7 +233,7 @@ fn list_values(scene: &Scene, api: (&str, &str), path: &[&str], url: &Url) -> Op
     let read_parameter = |name: &str| url.query_pairs().find(|(key, _)| key == name).unwrap_or_default().1;
     let labels = read_parameter("labelSelector");
 
-    // An adapter names the resource with its group, as in `deployments.apps`.
+    // The path of a custom metric names the resource with its group, as in `deployments.apps`.
     let (resource, name, metric) = match (api, path) {
         (RESOURCE_API, ["pods"]) => return Some(("PodMetricsList", list_pod_metrics(scene, &labels))),
         (EXTERNAL_API, [metric]) => ("", "", *metric),

@@ -32,7 +32,7 @@ pub(super) struct Mirror {
     pub normaliser: Normaliser,
     /// The kinds and names of the objects that the scenario has created itself.
     pub created: BTreeSet<(String, String)>,
-    /// The last revision of each object that has existed, by its UID.
+    /// The last revision (`resourceVersion`) of each object that has existed, by its UID.
     pub seen: BTreeMap<String, u64>,
     /// The revision that each object had after the run's own last write to it, by its UID.
     written: BTreeMap<String, u64>,
@@ -46,7 +46,7 @@ pub(super) struct Mirror {
     pub step: Fields,
     /// The bounds on numbers of objects that must hold throughout the current step.
     pub holds: Vec<Hold>,
-    /// What has happened to Pods since the controllers were last at rest.
+    /// What has happened to Pods since the objects last stopped changing after a step.
     pub way: Way,
     /// The number of writes that the watches have shown.
     writes: usize,
@@ -122,8 +122,9 @@ impl Mirror {
         self.written.iter().all(|(uid, written)| self.seen.get(uid).is_none_or(|seen| seen >= written))
     }
 
-    /// Teaches the normaliser a generated name, and drops the cached normal forms that contain it. Watches of different
-    /// kinds overtake each other, so other objects may have mentioned the name already.
+    /// Makes the normaliser replace a generated name with a placeholder from now on, and drops the cached normal forms
+    /// that contain it. Watches of different kinds overtake each other, so other objects may have mentioned the name
+    /// already.
     fn learn_name(&mut self, kind: &str, metadata: &Value) {
         let Some(word) = self.normaliser.learn_name(kind, metadata) else { return };
 

@@ -5,7 +5,7 @@
 //! first. After each step, once nothing changes any more, the *facts* (all that a user can see) are recorded. quiltd
 //! then has to come to rest with the same facts. In between, it has to keep the promises that upstream has kept, such
 //! as a Deployment's `maxSurge`. A *finding* is a line that says where quiltd differs. An *area* is one file of
-//! scenarios.
+//! scenarios. A *recording* is a file with upstream's results, which can stand in for upstream's programs.
 //!
 //! Read `scenario` and `variant` first, then `play`, which drives everything else, and then `facts` and `report`.
 
@@ -250,8 +250,9 @@ impl Comparison {
         self.root.join(FILES).join(format!("{area}.txt"))
     }
 
-    /// Reads upstream's recorded results of these runs. Also reads those of each scenario's variant `allow`, since the
-    /// files store other variants as changes from it. Results of an earlier form of a scenario are left out.
+    /// Reads upstream's recorded results of these runs. Also reads those of each scenario's variant `allow` (a webhook
+    /// allows every write), since the files store other variants as changes from it. Results of an earlier form of a
+    /// scenario are left out.
     fn load_recording(&self, runs: &[Run]) -> Result<Recording> {
         let mut recording = Recording::default();
         if matches!(self.reference, Reference::Live { .. }) {

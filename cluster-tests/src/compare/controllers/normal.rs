@@ -35,7 +35,7 @@ const OMITTED: &[&str] = &[
     r"^Node status\.conditions\.\w+(\.last|\.reason=Scripted|Pressure\.status=False)",
     r"^CustomResourceDefinition spec\.",
     r"^CertificateSigningRequest (spec\.(request|username|uid|groups|extra)|status\.certificate=)",
-    // These defaults would fill the recordings. Any other value is compared.
+    // These defaults would bloat the files that store upstream's results. Any other value is compared.
     r"\.(terminationMessagePath=/dev/termination-log|terminationMessagePolicy=File|imagePullPolicy=Always)$",
     r"\.(dnsPolicy=ClusterFirst|restartPolicy=Always|schedulerName=default-scheduler|terminationGracePeriodSeconds=30)$",
     r"\.(enableServiceLinks=true|preemptionPolicy=PreemptLowerPriority|priority=0|serviceAccount=default)$",

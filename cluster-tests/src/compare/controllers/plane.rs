@@ -1,5 +1,8 @@
-//! [`ControlPlane`]: starts one side of the comparison of controllers, on free ports of loopback. It is either one
-//! replica of quiltd, or *upstream*: etcd, kube-apiserver, kube-controller-manager and kube-scheduler.
+//! [`ControlPlane`]: starts one side of the comparison of quiltd's controllers with those of Kubernetes, on free ports
+//! of loopback.
+//!
+//! A side is either one replica of quiltd, or *upstream*: etcd, kube-apiserver, kube-controller-manager and
+//! kube-scheduler.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,8 +26,8 @@ const FEATURE_GATES: &str = "--feature-gates=DeploymentReplicaSetTerminatingRepl
 
 const UNTHROTTLED: &str = "--leader-elect=false --kube-api-qps=5000 --kube-api-burst=5000 --bind-address=127.0.0.1";
 
-/// The flags of the controller manager. Its periods are shorter than the quiet time after which a scenario counts as
-/// being at rest.
+/// The flags of the controller manager. Its periods are shorter than the time without a change after which the
+/// comparison assumes that the controllers are done.
 const MANAGER_FLAGS: &str = "--use-service-account-credentials --root-ca-file=FILES/ca.crt
     --service-account-private-key-file=FILES/accounts.key --tls-cert-file=FILES/apiserver.crt
     --tls-private-key-file=FILES/apiserver.key --authorization-always-allow-paths=/metrics

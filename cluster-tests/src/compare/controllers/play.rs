@@ -1,12 +1,14 @@
-//! Plays *runs* (scenarios under a variant of admission) on a control plane, step by step. After each step it waits
-//! until the run is *at rest*, which means that its objects have stopped changing, and then takes the *facts*: all that
-//! a user can see.
+//! Plays scenarios on a control plane, step by step, to compare quiltd's controllers with those of Kubernetes.
+//!
+//! A *run* is a scenario under one variant of admission, such as a webhook that mutates writes. After each step the
+//! player waits until the run is *at rest*, which means that its objects have stopped changing, and then takes the
+//! *facts*: all that a user can see.
 //!
 //! On *upstream* (Kubernetes' own control plane), the facts are stored as checkpoints. On quiltd, a *replay* judges
 //! them against those checkpoints. Many runs share one control plane, a [`Stage`]. Its *pulses*, which are round trips
 //! through its controllers, measure time on a busy machine. A *hindrance* (a refusing or unavailable webhook, or a full
 //! quota) keeps the controllers from writing during some steps. A *finding* is one difference between quiltd and
-//! upstream.
+//! upstream. It is *deliberate* if the table of quiltd's known differences explains it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -33,8 +35,8 @@ const RUNS_AT_ONCE: usize = 100;
 /// How runs share upstream. Finished runs leave their objects behind, because deleting them takes longer than starting
 /// a new control plane.
 const UPSTREAM_SHARING: Sharing = Sharing { runs_per_stage: 400, stages_at_once: 3 };
-/// How runs share quiltd. It writes about 20 Events a second for a cluster, and would drop Events if many runs shared
-/// it.
+/// How runs share quiltd. Fewer runs share it than upstream, because quiltd writes only about 20 Events a second for a
+/// cluster, and would otherwise drop Events.
 const REPLAY_SHARING: Sharing = Sharing { runs_per_stage: 25, stages_at_once: 6 };
 
 /// Upstream is at rest after this long without a change. Its Job controller delays its work by a second.
@@ -107,7 +109,8 @@ pub(super) struct Played {
     pub end: Judgement,
 }
 
-/// Plays all runs, and returns their results by name. A replay on quiltd has a judge.
+/// Plays all runs, and returns their results by name. `judge` is given for a replay on quiltd, and compares its facts
+/// with upstream's checkpoints.
 pub(super) async fn play_all(
     contestant: Contestant<'_>,
     runs: &[Run],

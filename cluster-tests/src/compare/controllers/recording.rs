@@ -1,8 +1,9 @@
 //! [`Recording`]: the stored results of Kubernetes' own controllers ("upstream"), so that quiltd can be compared with
 //! them on a machine that does not have them.
 //!
-//! A *run* is a scenario under one variant of admission. For each run, the recording has the *facts* after each step:
-//! fields, grouped by a subject such as `Pod web-0`. A file stores only the changes:
+//! A *run* is a scenario under one variant of admission. In the variant `allow`, a webhook allows every write. An
+//! *area* is one file of scenarios, and has one file of results. For each run, the recording has the *facts* after each
+//! step: fields, grouped by a subject such as `Pod web-0`. A file stores only the changes:
 //!
 //! ```text
 //! == AREA/SCENARIO/VARIANT DIGEST

@@ -1,6 +1,9 @@
 //! Judges and reports the comparison of quiltd's controllers with those of Kubernetes ("upstream"). A *finding* is one
 //! difference between the two in a *run*, which is a scenario under one variant of admission. [`Judge`] sorts findings
 //! into deliberate and unwanted ones, and [`Report`] sums them up.
+//!
+//! A finding is *deliberate* if the table of quiltd's known differences explains it. The *facts* of a run are all that
+//! a user can see after one of its steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -70,8 +73,8 @@ impl Judge<'_> {
     }
 
     /// Returns the findings between two of upstream's own runs, which show that the scenario has a race. It compares a
-    /// hindered run, in which the controllers' writes fail during some steps, with the variant `allow`, in the steps
-    /// that the two have in common.
+    /// hindered run, in which the controllers' writes fail during some steps, with the variant `allow`, in which a
+    /// webhook allows every write. It uses the steps that the two have in common.
     pub(super) fn find_races(&self, run: &Run) -> Vec<(String, String)> {
         let (Variant::Hindered(..), Some([common @ .., _hindered, _recovery])) =
             (run.variant, self.recording.find(run))

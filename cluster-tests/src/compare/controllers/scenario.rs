@@ -17,7 +17,8 @@
 //! # Objects
 //!
 //! Runs share a control plane, and `$NS` in any text is the run's namespace. The names of cluster-scoped objects, of
-//! further namespaces and of the groups of definitions must contain it. The real name of node `a` is `$NS-a`.
+//! further namespaces and of the API groups of CustomResourceDefinitions must contain it. The real name of node `a` is
+//! `$NS-a`.
 //!
 //! - `apiVersion` follows from `kind`. `name`, `namespace`, `labels`, `annotations` and `finalizers` may stand at the
 //!   top. `status` is written after the creation.

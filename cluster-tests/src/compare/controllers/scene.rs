@@ -1,6 +1,7 @@
-//! [`Scene`]: the part of a shared control plane that belongs to one *run*, which is one play of a scenario. It has the
-//! run's namespace, its *mirror* (a copy of its objects, fed by watches), its webhook rules, its scripted kubelets and
-//! its metrics.
+//! [`Scene`]: the part of a shared control plane that belongs to one *run*, which is one play of a scenario.
+//!
+//! Scenarios compare quiltd's controllers with those of Kubernetes. A scene has the run's namespace, its *mirror* (a
+//! copy of its objects, fed by watches), its webhook rules, its scripted kubelets and its metrics.
 //!
 //! Inside the comparison, the run's namespace is always written as `$NS`. The real name, such as `scene0007`, is put
 //! into requests as they are sent. It is taken out of answers, watch events and admission reviews as they arrive.

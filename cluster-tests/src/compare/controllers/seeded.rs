@@ -1,5 +1,7 @@
-//! Generates random scenarios for the comparison of controllers from a seed. Each has one workload, perhaps a Service
-//! and a PodDisruptionBudget, and a sequence of things that happen to them.
+//! Generates random scenarios from a seed, for the comparison of quiltd's controllers with those of Kubernetes.
+//!
+//! Each scenario has one workload, perhaps a Service and a PodDisruptionBudget, and a sequence of things that happen to
+//! them.
 //!
 //! The result on Kubernetes ("upstream") must not depend on chance. So only one node takes the Pods that the scheduler
 //! places, and all Pods of one template behave alike.

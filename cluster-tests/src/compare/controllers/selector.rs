@@ -5,9 +5,10 @@
 //! Kind[/subresource] [NAME] [PATH=VALUE | PATH!=VALUE | ready | unready | terminating | live | first | last]...
 //! ```
 //!
-//! Names, paths and values are those of the recordings, and `*` stands for any text. The second ReplicaSet, revision or
-//! Job of `web` is `web-r2`, and a random suffix is `?`. An absent field is empty. `first` and `last` take one object
-//! by name and then by age, and a terminating one only if there is no other.
+//! Names, paths and values are matched in their normal form, in which placeholders replace what is random, and `*`
+//! stands for any text. The second ReplicaSet, ControllerRevision or Job of `web` is `web-r2`, and a random suffix is
+//! `?`. An absent field is empty. `first` and `last` take one object by name and then by age, and a terminating one
+//! only if there is no other.
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;

@@ -1,6 +1,7 @@
-//! [`ScriptedServer`]: a minimal HTTPS server for the comparison of controllers. The control plane under test calls it
-//! as an admission webhook, as an aggregated API of metrics, or as a kubelet. The answers come from the [`Scenes`],
-//! which hold the state of the scenarios that are being played.
+//! [`ScriptedServer`]: a minimal HTTPS server for the comparison of quiltd's controllers with those of Kubernetes.
+//!
+//! The control plane under test calls it as an admission webhook, as an aggregated API of metrics, or as a kubelet. The
+//! answers come from the [`Scenes`], which hold the state of the scenarios that are being played.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

@@ -1,6 +1,9 @@
-//! [`Stage`]: a control plane on which many *runs* of scenarios play at once, with its watches, its scripted server and
-//! its pulse. The control plane is either quiltd or *upstream*, which is Kubernetes itself. Each run has a [`Scene`] on
-//! the stage: its own namespace, and a mirror of its objects.
+//! [`Stage`]: a control plane on which many scenarios play at once, to compare quiltd's controllers with those of
+//! Kubernetes.
+//!
+//! The control plane is either quiltd or *upstream*, which is Kubernetes itself. A stage also has watches, and
+//! *scripted servers* that answer as webhooks, metrics APIs and kubelets. A *run* is one play of a scenario. Each run
+//! has a [`Scene`] on the stage: its own namespace, and a mirror of its objects.
 //!
 //! A second without a change does not prove that the controllers are done, if the machine is busy. So time is also
 //! counted in *pulses*. A pulse is a round trip through a controller and a watch. On upstream it also passes through
@@ -39,8 +42,8 @@ const EVENT_DELAY_MAX_MS: i64 = 2_000;
 
 const NODE_TIMEOUT_SECS: u64 = 20;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
-/// The node timeout of a stage on which no scenario makes a node fail. The nodes of such a stage send no heartbeats. It
-/// is the longest timeout that quiltd allows.
+/// The node timeout of a stage on which no scenario makes a node fail. The nodes of such a stage send no heartbeats.
+/// The value is the longest timeout that quiltd allows.
 const IDLE_NODE_TIMEOUT_SECS: u64 = 3_600;
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
@@ -69,7 +72,7 @@ pub(super) struct Stage {
     plane: ControlPlane,
     needs: StageNeeds,
     scenes: Rc<Scenes>,
-    /// The scene with the objects of the pulse.
+    /// The scene with the ReplicaSet and the Pods that each pulse writes.
     sentinel: Rc<Scene>,
     /// The paths of the collections that are watched.
     watched: RefCell<BTreeSet<String>>,

@@ -1,6 +1,9 @@
-//! [`Run`]: a scenario of the controllers' comparison under one [`Variant`] of admission. Each scenario is played
+//! [`Run`]: one play of a scenario, under one [`Variant`] of admission, in the comparison of quiltd's controllers with
+//! those of *upstream*, which is Kubernetes' own control plane.
+//!
+//! A *scenario* is a list of steps, such as the creation of a Deployment, that both control planes get. It is played
 //! several times: without a webhook, with a webhook that allows or mutates the controllers' writes, and with a
-//! [`Hindrance`] that makes those writes fail for a while. *Upstream* is Kubernetes' own control plane.
+//! [`Hindrance`] that makes those writes fail for a while.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -71,7 +74,7 @@ impl Variant {
         let (spared, answer): (&[&str], _) = match self {
             Self::Plain | Self::Allow | Self::Hindered(Hindrance::Quota, _) => return Vec::new(),
             Self::Mutate => (&["*/*"], Verdict::Mutate),
-            // ReplicaSets and revisions are spared, so that a rollout gets as far as creating its Pods.
+            // ReplicaSets and ControllerRevisions are spared, so that a rollout gets as far as creating its Pods.
             Self::Hindered(Hindrance::Refuse, _) => {
                 (&["*/status", "replicasets", "controllerrevisions"], Verdict::Refuse)
             }

@@ -5,8 +5,8 @@
 //! must keep each promise that upstream has kept.
 //!
 //! Events of different watches have no common order, so a Pod's change cannot be matched with the owner's spec at that
-//! moment. Therefore the extremes are noted as Pods come and go, and judged at the end by the most generous spec that
-//! the owner has had.
+//! moment. Therefore the *extremes*, such as the fewest ready Pods, are noted as Pods come and go, and judged at the
+//! end by the most generous spec that the owner has had. A Pod is *active* if it is neither terminating nor ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -140,7 +140,8 @@ impl Way {
         facts
     }
 
-    /// Returns the promises that were broken by every version of their owner's spec.
+    /// Returns the broken promises. A promise counts as broken only if the Pods have violated every version of their
+    /// owner's spec.
     fn list_broken_promises(&self) -> Vec<String> {
         let mut broken = Vec::new();
         for (owner, seen) in &self.extremes {

@@ -1,6 +1,7 @@
-//! The admission webhook of the controllers' comparison. It reviews the writes of controllers by the [`Rules`] of the
-//! scenario that they belong to, and notes which accounts make the writes. A [`Scene`] holds the state of one play of a
-//! scenario.
+//! The admission webhook in the comparison of quiltd's controllers with those of Kubernetes.
+//!
+//! The webhook reviews the writes of controllers by the [`Rules`] of the scenario that they belong to, and notes which
+//! accounts make the writes. A [`Scene`] holds the state of one play of a scenario.
 
 use std::time::Instant;
 
@@ -49,8 +50,9 @@ pub(super) struct Rule {
     pub with: Value,
 }
 
-/// Two lists of rules: those of the variant of admission, and those that the scenario has set. In each list, the first
-/// rule that matches applies.
+/// Two lists of rules: those of the variant under which the scenario is played (such as one that refuses the
+/// controllers' writes), and those that the scenario's steps have set. In each list, the first rule that matches
+/// applies.
 #[derive(Debug, Default)]
 pub(super) struct Rules {
     pub of_variant: Vec<Rule>,
