@@ -1,7 +1,8 @@
 //! Defaults and validation of objects.
 //!
-//! Built-in kinds get their defaults and validation from tables and from the functions in [`hooks`]. Custom kinds get
-//! them from the schema and the CEL rules of their CustomResourceDefinition.
+//! Built-in kinds get their defaults and validation from rule tables (the text files in `kinds/rules/`) and from the
+//! functions that [`hooks`] has for each kind. Custom kinds get them from the schema and the CEL rules of their
+//! CustomResourceDefinition.
 
 mod alphabet;
 pub mod cel;

@@ -1,4 +1,7 @@
 //! Objects that every cluster has. They are created with the cluster or namespace, and again if they are deleted.
+//!
+//! One control plane serves many virtual Kubernetes clusters. The *built-in cluster* is the one that exists from the
+//! start.
 
 pub mod addresses;
 mod roles;
@@ -75,10 +78,11 @@ pub fn api_service(mut metadata: Value, address: Ipv4Addr) -> Value {
     })
 }
 
-/// The [`cluster_objects`] exist as long as this namespace does.
+/// The namespace whose reconciliation creates the [`cluster_objects`] that are missing.
 pub const CLUSTER_OBJECTS_NAMESPACE: &str = "kube-system";
 
-/// The annotation of default roles. Unless its value is `false`, later releases add their missing parts.
+/// The annotation of default roles and bindings. Unless its value is `false`, the control plane adds the default rules,
+/// subjects and labels that the stored role or binding lacks.
 const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
 /// The system priority classes and their values.
@@ -155,7 +159,8 @@ impl SystemObject {
         Self { group, resource, namespace: "", name, content, marks: marks.concat() }
     }
 
-    /// Returns the object as it is created. `own` has its name, uid and time of creation.
+    /// Returns the object as it is created. `own` is the new object's metadata: its name, uid, time of creation and,
+    /// for a namespaced kind, its namespace.
     #[must_use]
     pub fn create(&self, own: &Value) -> Value {
         identify(self.content.clone(), own, self.namespace)
@@ -168,8 +173,10 @@ impl SystemObject {
         std::str::from_utf8(stored).is_ok_and(|stored| self.marks.iter().all(|mark| stored.contains(mark)))
     }
 
-    /// Adds the missing parts to a stored role or binding, as Kubernetes does at each start. The additions of users
-    /// stay. Returns false if there is nothing to add, or if an annotation forbids it.
+    /// Adds the missing parts to a stored role or binding, as Kubernetes does at each start.
+    ///
+    /// The additions of users stay. Returns false if there is nothing to add, or if the annotation `AUTO_UPDATE` is
+    /// `false`.
     #[must_use]
     pub fn repair(&self, stored: &mut Value) -> bool {
         if self.group != roles::GROUP || field::text(stored, &["metadata", "annotations", AUTO_UPDATE]) == Some("false")
@@ -215,7 +222,8 @@ pub fn is_controller_account(namespace: &str, name: &str) -> bool {
     namespace == "kube-system" && cluster_objects().iter().any(is_bound)
 }
 
-/// Gives a new object the name, uid and time of creation in `own`.
+/// Copies the name, uid and time of creation from the metadata `own` to a new object, and also the namespace unless
+/// `namespace` is empty. The object's conditions get the time of creation.
 fn identify(mut object: Value, own: &Value, namespace: &str) -> Value {
     for field in ["name", "uid", "creationTimestamp"] {
         field::set_or_remove(&mut object, &["metadata", field], own.get(field).cloned());
@@ -293,8 +301,7 @@ mod tests {
         }
     }
 
-    /// A role that lacks default rules, as earlier releases stored it, gets them. The rules that users have added to
-    /// the role stay.
+    /// A stored role that lacks default rules gets them. The rules that users have added to the role stay.
     #[test]
     fn roles_are_repaired() {
         let view = object("clusterroles", "system:aggregate-to-view");

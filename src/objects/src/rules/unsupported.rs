@@ -1,5 +1,7 @@
-//! Kinds and fields that are stored and served but have no effect. Clients that send them get a warning, so that nothing is
-//! ignored silently. The fields are those of `src/objects/differences.yaml`.
+//! Kinds and fields that are stored and served but have no effect. Clients that send them get a warning, so that
+//! nothing is ignored silently.
+//!
+//! The fields are those of a Pod spec that the section `node` of `src/objects/differences.yaml` lists.
 
 use std::sync::LazyLock;
 
@@ -49,7 +51,8 @@ pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
     present.map(|(path, warning)| format!("{}.{} {warning}", at.join("."), path.join("."))).collect()
 }
 
-/// Returns what users miss, if objects of this kind are only stored.
+/// Returns the explanation for the warning, such as "no devices are allocated", if objects of this kind are stored but
+/// have no effect.
 #[must_use]
 pub fn find_missing_effect(kind: &Kind) -> Option<&'static str> {
     let found = KINDS.iter().find(|(group, name, _)| *group == kind.group && *name == kind.kind);

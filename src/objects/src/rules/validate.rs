@@ -1,7 +1,8 @@
 //! Validation: whether an object may be stored, and if not, which fields are invalid.
 //!
-//! The [metadata] of every kind is checked. A kind may also have rule [tables], and functions that its hooks call. The
-//! objects that arrive here are decoded and have their defaults, so types are correct and enums are set.
+//! The [metadata] of every kind is checked. A kind may also have rule [tables], which are text files that list the
+//! rules of each field, and *hooks*, which are Rust functions registered for that kind. The objects that arrive here
+//! are decoded and have their defaults, so types are correct and enums are set.
 //!
 //! In this module and below, `at` is the path of the checked field, and a *detail* is the explanation in an error. A
 //! *level* is a feature level: a replicated number that enables new behaviour only once all control-plane replicas
@@ -47,7 +48,8 @@ pub(crate) const IMMUTABLE: &str = "field is immutable";
 /// The number of errors at which the checks stop. This limits memory: an empty value of a few bytes can cause an error
 /// that is a hundred times as large.
 const ERRORS_MAX: usize = 10_000;
-/// The length at which a name is cut if the error of each item of a list repeats it. No valid name is this long.
+/// The length to which a name is cut when it appears in many errors, one for each item of a list. No valid name is this
+/// long.
 const REPEATED_NAME_BYTES_MAX: usize = 256;
 pub(crate) const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
 
@@ -107,7 +109,7 @@ fn check_object(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> 
     findings
 }
 
-/// Returns the errors in the spec of an access review.
+/// Returns the errors in the spec of an access review, such as a SubjectAccessReview.
 #[must_use]
 pub fn check_review(kind: &Kind, review: &Value, rules: Rules) -> Vec<FieldError> {
     let mut findings = Findings::default();
@@ -167,7 +169,7 @@ pub(crate) fn drop_known(errors: &mut Vec<FieldError>, known: &[FieldError]) {
     });
 }
 
-/// Adds one `Invalid` for each detail.
+/// Adds one `Invalid` error for each detail, unless `ERRORS_MAX` is reached.
 pub(crate) fn invalid(errors: &mut Vec<FieldError>, at: &Path, value: &str, details: Vec<String>) {
     if errors.len() < ERRORS_MAX {
         errors.extend(details.into_iter().map(|detail| FieldError::invalid(at, &value.into(), &detail)));

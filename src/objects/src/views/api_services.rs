@@ -50,8 +50,8 @@ pub fn add_to_groups(list: &mut Value, extensions: &[Extension]) {
     }
 }
 
-/// Adds extensions to an `APIGroupDiscoveryList`, each with its [`resources`]. An extension without resources is marked
-/// as stale.
+/// Adds extensions to an `APIGroupDiscoveryList`, each with its [`resources`]. An extension whose entry in `resources`
+/// is `None` is marked as stale.
 pub fn add_to_aggregated(list: &mut Value, extensions: &[Extension], resources: Vec<Option<Value>>) {
     let entries = extensions.iter().zip(resources).map(|(own, resources)| match resources {
         Some(resources) => json!({"version": own.version, "resources": resources, "freshness": "Current"}),
@@ -110,7 +110,8 @@ fn add_versions(group: &mut Value, added: Vec<(&Extension, Value)>) -> i64 {
     priority
 }
 
-/// Converts the resources of an `APIResourceList` to the aggregated form, ordered by name.
+/// Converts the resources of an `APIResourceList` to the form that they have in an `APIGroupDiscoveryList`, ordered by
+/// name.
 #[must_use]
 pub fn resources(list: &Value) -> Value {
     let mut listed: Vec<&Value> = field::items(list, &["resources"]).iter().collect();

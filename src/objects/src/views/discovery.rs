@@ -33,7 +33,7 @@ impl<'a> Catalogue<'a> {
         self
     }
 
-    /// Keeps only these kinds and subresources.
+    /// Keeps only the kinds and subresources for which the two functions return true.
     #[must_use]
     pub fn only(mut self, kinds: fn(&Kind) -> bool, subresources: fn(&Kind, &Subresource) -> bool) -> Self {
         self.kinds.retain(|kind| kinds(kind));
@@ -111,7 +111,8 @@ const BUILT_IN: [&str; 20] = [
     "resource.k8s.io",
     "flowcontrol.apiserver.k8s.io",
 ];
-/// The group that has to come last, because its resources have the names of core resources.
+/// The group that has to come last. Its resources are named `pods` and `nodes` like those of the core group, and
+/// clients resolve a name to the first group that has it.
 const LAST: &str = "metrics.k8s.io";
 
 /// Builds the document of `/api`.

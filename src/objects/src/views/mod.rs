@@ -1,4 +1,5 @@
-//! What clients are shown: tables, selections, discovery and OpenAPI documents.
+//! What clients are shown: the tables of `kubectl get`, the objects that match a selector, and the discovery and
+//! OpenAPI documents.
 
 pub mod api_services;
 pub mod discovery;

@@ -3,7 +3,7 @@
 //!
 //! kubectl uses them to apply, validate and explain objects. A document consists of parts, so that a change of a custom
 //! kind affects only its own part. The first part has the built-in kinds, or the definitions that all custom kinds
-//! refer to; each custom kind is another part. The caller provides the descriptions of upstream types.
+//! refer to; each custom kind is another part. The caller provides the descriptions of Kubernetes' own types.
 
 mod custom;
 mod definitions;
@@ -43,7 +43,8 @@ pub struct PartWriters<'o> {
     pub definitions: &'o mut dyn Write,
 }
 
-/// The bytes of a document around its parts.
+/// The bytes of a document around its parts. A document is `head`, the paths of all parts, `middle`, the definitions of
+/// all parts, and `tail`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     /// The bytes before the paths.
@@ -180,7 +181,7 @@ pub fn write_base(group: &str, version: &str, describe: &Describe<'_>, part: &mu
     write_definitions(&names, Format::V3, describe, &mut *part.definitions)
 }
 
-/// Writes a custom kind. This part follows another one.
+/// Writes a custom kind. This part cannot be the first of its document, because its JSON begins with a comma.
 ///
 /// # Errors
 /// Errors of the writers in `part`.

@@ -48,8 +48,10 @@ pub enum Shown {
 
 /// The columns of a built-in kind, and the function that computes an object's cells.
 pub struct Printer {
-    /// The fields that `cells` reads besides the name and the times of creation and deletion: dotted paths, which pass
-    /// through lists. `cells` gets no other fields of a stored object.
+    /// The fields that `cells` reads besides the name and the times of creation and deletion.
+    ///
+    /// They are dotted paths, separated by spaces. A path applies to each item of a list. `cells` gets no other fields
+    /// of a stored object.
     pub reads: &'static str,
     pub columns: &'static [Column],
     /// The cells of an object at unix second `now`, one for each column. Accepts objects of any shape.
@@ -66,7 +68,7 @@ pub enum IncludeObject {
 }
 
 impl IncludeObject {
-    /// Parses the query parameter; `None` if it is unknown.
+    /// Parses the query parameter `includeObject`. Returns `None` for an unknown value.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         match word {

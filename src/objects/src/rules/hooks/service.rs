@@ -1,5 +1,7 @@
 //! Sets the defaults of Services, Endpoints and EndpointSlices, and completes an update of a Service from the stored
-//! one. Addresses and node ports are allocated by the API.
+//! one.
+//!
+//! The API server allocates cluster IPs and node ports elsewhere; this file only keeps or drops the allocated values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -162,7 +164,9 @@ fn set_families(spec: &mut Value, old: Option<&Value>) {
         families.truncate(1);
     }
 
-    // Default to IPv4, unless `clusterIP` is an IPv6 address. Validation then refuses that address and says why.
+    // Default to IPv4, because clusters give Services IPv4 addresses only. If `clusterIP` is an IPv6 address, leave the
+    // list empty: validation then refuses the address with "IPv6 is not configured on this cluster", instead of
+    // reporting a mismatch with a family that the client never sent.
     if families.is_empty() && !field::text_or_empty(spec, &["clusterIP"]).contains(':') {
         families.push("IPv4".into());
     }
@@ -178,7 +182,8 @@ fn set_families(spec: &mut Value, old: Option<&Value>) {
     field::set(spec, &["ipFamilies"], families);
 }
 
-/// Removes the fields that the new type has no use for, unless the client has changed them.
+/// Removes the fields that the stored Service needed and the updated one does not, as after a change of `type`. A field
+/// stays if the client has changed it in this update.
 fn drop_unneeded(spec: &mut Value, old: &Value) {
     type Needs = fn(&Value) -> bool;
     let table: [(Needs, &[&str]); 4] = [

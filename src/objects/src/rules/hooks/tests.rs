@@ -1,4 +1,5 @@
-//! Defaults, creation and updates, kind by kind.
+//! Tests of the *hooks* of each kind: the functions that set an object's defaults and prepare it for a create or an
+//! update.
 
 use serde_json::{Value, json};
 

@@ -12,7 +12,7 @@ pub const DEFAULT_RANGE: &str = "kubernetes";
 /// The finalizer that keeps a ServiceCIDR as long as a Service depends on it.
 pub const RANGE_FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 
-/// Returns the default ServiceCIDR. `own` has its name, uid and time of creation.
+/// Returns the default ServiceCIDR. `own` is its metadata: the name, uid and time of creation.
 #[must_use]
 pub fn default_range(own: &Value, cidr: &str) -> Value {
     let message = "Kubernetes default Service CIDR is ready";
@@ -23,8 +23,8 @@ pub fn default_range(own: &Value, cidr: &str) -> Value {
     identify(content, own, "")
 }
 
-/// Returns the IPAddress of a Service's cluster IP. `own` has the address as its name, the uid and the time of
-/// creation; `service` has a namespace and a name.
+/// Returns the IPAddress of a Service's cluster IP. `own` is its metadata: the address as the name, a uid and the time
+/// of creation. `service` has the Service's namespace and name.
 #[must_use]
 pub fn ip_address(own: &Value, service: &Value) -> Value {
     let labels = json!({"ipaddress.kubernetes.io/ip-family": "IPv4", "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io"});

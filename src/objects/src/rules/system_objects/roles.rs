@@ -110,7 +110,7 @@ const ROLES: &[(&str, &[Rule])] = &[
             on(WRITE, "networking.k8s.io", "ingresses networkpolicies"),
             on(READ_WRITE, "coordination.k8s.io", "leases"),
             on(WRITE, "resource.k8s.io", "resourceclaims resourceclaimtemplates"),
-            // Workloads of the Quilt API.
+            // Workload is this control plane's own kind, which its REST API (the Quilt API) also serves.
             on(WRITE, "quilt.sh", "workloads"),
         ],
     ),
@@ -302,7 +302,8 @@ const BINDINGS: [(&str, &str); 12] = [
     ("system:volume-scheduler", "system:kube-scheduler"),
 ];
 
-/// The bindings for tenants' API keys, each with its role. A key is in the group `quilt:keys:ROLE`.
+/// The bindings for the API keys of tenants (the owners of clusters), each with its role. A key with the role `ROLE`
+/// authenticates as a member of the group `quilt:keys:ROLE`.
 const KEY_BINDINGS: [(&str, &str); 3] =
     [("quilt:keys:view", "view"), ("quilt:keys:edit", "edit"), ("quilt:keys:admin", "admin")];
 
@@ -439,7 +440,8 @@ pub(super) fn all() -> Vec<SystemObject> {
     aggregated.chain(roles).chain(bindings).chain(keys).chain([reader]).chain(for_nodes()).collect()
 }
 
-/// Returns the roles of `kinds/controllers.roles`, and their bindings.
+/// Returns the roles of Kubernetes' own controllers, which the file `kinds/controllers.roles` lists, and their
+/// bindings.
 pub(super) fn for_controllers() -> Vec<SystemObject> {
     let table = include_str!("../../../kinds/controllers.roles");
     let mut lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();

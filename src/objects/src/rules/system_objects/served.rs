@@ -40,7 +40,8 @@ const BUILT_IN: &[(&str, i64, i64)] = &[
     (METRICS, 100, 100),
 ];
 
-/// Returns the APIService `VERSION.GROUP` of a group that the replicas serve themselves.
+/// Returns the APIService `VERSION.GROUP` of a group that the control plane serves itself, without an extension API
+/// server.
 fn local_api_service(name: &str, automanaged: &str, group_priority: i64, version_priority: i64) -> Value {
     let (version, group) = name.split_once('.').unwrap_or_default();
     let mut object = json!({
@@ -59,13 +60,15 @@ fn local_api_service(name: &str, automanaged: &str, group_priority: i64, version
     object
 }
 
-/// Returns the APIService of one version of a group of custom resources. `own` has its name, uid and time of creation.
+/// Returns the APIService of one version of a group of custom resources. `own` is its metadata: the name, uid and time
+/// of creation.
 #[must_use]
 pub fn custom_api_service(own: &Value) -> Value {
     super::identify(local_api_service(field::text_or_empty(own, &["name"]), "true", 1000, 100), own, "")
 }
 
-/// Whether this stored object only stands in for the APIService of metrics-server, whose installation replaces it.
+/// Whether this stored object is the built-in APIService for metrics, which names no Service. An installation of
+/// metrics-server replaces that placeholder with its own APIService.
 #[must_use]
 pub fn is_placeholder(group: &str, resource: &str, name: &str, stored: &[u8]) -> bool {
     let is_local = |object: Value| field::get(&object, &["spec", "service"]).is_none();

@@ -24,8 +24,8 @@ pub(super) fn check_selector(
 ) {
     match (LabelSelector::from_object(Some(subject.value)), empty, malformed) {
         (Err(_), _, Some(detail)) => findings.refuse(subject, detail),
-        // Report the parse error here, because under the oldest rules (`Rules::LEVEL_1`) the rule table does not check
-        // the selector's values.
+        // Report the parse error here, because under the oldest set of validation rules (`Rules::LEVEL_1`) the rule
+        // table does not check the selector's values.
         (Err(error), _, None) if subject.rules < Rules::LEVEL_2 => findings.refuse(subject, &error.to_string()),
         (Err(_), _, None) => {}
         (Ok(selector), Some(word), _) if selector.is_everything() => {

@@ -47,7 +47,8 @@ pub(crate) fn autoscaler(object: &Value, errors: &mut Vec<FieldError>) {
     check_metrics_and_behavior(spec, &at, errors);
 }
 
-/// Checks that the `apiVersion` of the scale target names a group. Only ReplicationControllers are in the core group.
+/// Checks that the `apiVersion` of the scale target names a group, unless the target is a ReplicationController, the
+/// only scalable kind of the core group.
 pub(super) fn check_scale_target(subject: &Subject<'_>, findings: &mut Findings) {
     let [version, kind] = ["apiVersion", "kind"].map(|field| field::text_or_empty(subject.value, &[field]));
     let mut details = api_version(version);
@@ -106,8 +107,8 @@ fn check_reference(reference: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// Checks that the text at `key` is present and valid as a segment of a URL path. `missing` is the detail if it is
-/// absent.
+/// Checks that the text at `key` is present and valid as a segment of a URL path. `missing` is the error's message if
+/// the text is absent or empty.
 fn check_path_segment(holder: &Value, key: &str, missing: &str, at: &Path, errors: &mut Vec<FieldError>) {
     match field::text_or_empty(holder, &[key]) {
         "" => errors.push(FieldError::required(&at.child(key), missing)),

@@ -178,7 +178,8 @@ pub(super) fn check_template_update(subject: &Subject<'_>, findings: &mut Findin
     }
 }
 
-/// Copies from `new` the fields that may change while a Job is suspended: where its Pods run, and their resources.
+/// Copies from `new` the fields that may change while a Job is suspended: where its Pods run, and their labels,
+/// annotations and resources.
 fn adopt_placement(before: &mut Value, new: &Value) {
     const MUTABLE: [&[&str]; 6] = [
         &["metadata", "labels"],
@@ -337,6 +338,9 @@ fn check_indexes(subject: &Subject<'_>, findings: &mut Findings) {
 
 /// Checks that a status update takes nothing back: terminal conditions stay, counters do not fall, and times do not
 /// change.
+///
+/// As exceptions, `succeeded` may fall in an indexed Job that can shrink, and `startTime` may change while the Job is
+/// suspended or resumes.
 pub(super) fn check_status_update(subject: &Subject<'_>, findings: &mut Findings) {
     let (Some(old), Some(old_job)) = (subject.old, subject.old_object) else { return };
     let status = subject.value;

@@ -68,8 +68,8 @@ fn check_role_selector(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Refuses duplicate tolerations. Also moves the errors of single tolerations to the path at which Kubernetes reports
-/// them.
+/// Refuses duplicate tolerations in a RuntimeClass. Also moves the errors of single tolerations to the path at which
+/// Kubernetes reports them, which has `tolerations` twice.
 fn check_tolerations(subject: &Subject<'_>, findings: &mut Findings) {
     for error in &mut findings.errors {
         error.field = error.field.replacen(".tolerations[", ".tolerations.tolerations[", 1);
@@ -124,7 +124,8 @@ fn check_budget(subject: &Subject<'_>, findings: &mut Findings) {
 
 fn check_signer_name(subject: &Subject<'_>, findings: &mut Findings) {
     const BYTES_MAX: usize = 571;
-    // Skip a name without a slash. The API's handler refuses it, and reports it together with the other errors.
+    // Skip a name without a slash. The API's handler for CertificateSigningRequests refuses such a name, and reports
+    // that error together with the others.
     let Some((domain, path)) = subject.text().split_once('/') else { return };
     if path.contains('/') {
         let detail = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
@@ -152,7 +153,8 @@ fn check_signer_name(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Refuses an empty usage in a CertificateSigningRequest. The table of types refuses the other unknown usages.
+/// Refuses an empty usage in a CertificateSigningRequest. Other unknown usages are refused by the general check of
+/// enumerations, which skips the empty text.
 fn check_usage(subject: &Subject<'_>, findings: &mut Findings) {
     if !subject.text().is_empty() {
         return;

@@ -1,4 +1,7 @@
-//! Validation of Nodes, ConfigMaps, Secrets, service accounts and role bindings, and the rule table of the core group.
+//! Validation of Nodes, ConfigMaps, Secrets, service accounts and role bindings.
+//!
+//! This file also registers the rule table of the core group, `core.rules`: a text file that lists the rules of each
+//! field, and calls functions by the names in `RULES`.
 
 use std::collections::HashSet;
 

@@ -1,7 +1,8 @@
 //! The rules that the generated table of built-in kinds declares for their fields: allowed values, bounds and
 //! immutability.
 //!
-//! These rules run after the hand-written checks, and skip the fields for which these checks have found an error.
+//! These rules run after the hand-written checks, and skip the fields for which those checks have found an error or
+//! which they have listed in `Findings::unchecked`.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,8 @@ use crate::rules::custom::lazy_path::Place;
 /// Limits the walk through recursive types. No other type is nested as deeply.
 const DEPTH_MAX: usize = 64;
 
-/// Checks every field except the status, in which controllers of another version may write other values.
+/// Checks every field except the status, in which controllers built for another version of Kubernetes may write values
+/// that the table does not list.
 pub(super) fn check(kind: &Kind, new: &Value, old: Option<&Value>, findings: &mut Findings) {
     let mut found = Vec::new();
     walk(kind.node(), new, old, &Place::Root(&Path::new("")), 0, &mut |field, value, before, at| {

@@ -38,7 +38,7 @@ pub(super) const RULES: Module = Module {
     setters: &[],
 };
 
-/// Limit for an expression, and for the parameters of a driver.
+/// The most bytes of a CEL expression, and of the parameters of a driver.
 const BYTES_MAX: usize = 10 << 10;
 const ATTRIBUTES_MAX: usize = 32;
 const ID_BYTES_MAX: usize = 32;
@@ -91,7 +91,8 @@ fn refuse_both_requests(subject: &Subject<'_>, findings: &mut Findings) {
     findings.errors.push(FieldError::invalid(&subject.path(), &Value::Null, detail));
 }
 
-/// The shape of the Go struct of tolerations, by which errors print a value as Kubernetes does.
+/// The fields of Kubernetes' Go struct for tolerations, in the notation of `quilt_values::go_struct`. Errors use them
+/// to print a value as Kubernetes does.
 const TOLERATIONS: &str = "Tolerations? { Key Operator Value Effect TolerationSeconds? }";
 
 /// Refuses a change of the spec of a ResourceClaim or a ResourceClaimTemplate.

@@ -1,5 +1,8 @@
-//! Validation of Events, in the core group and in `events.k8s.io`. Both APIs report errors with the field names of the
-//! core group.
+//! Validation of Events, in the core group and in `events.k8s.io`.
+//!
+//! An Event of `events.k8s.io` is converted to the core group before it is checked, so its errors use the field names
+//! of the core group, such as `involvedObject` for `regarding`. The one exception is `reportingController`: errors keep
+//! that name, although the core group calls the field `reportingComponent`.
 
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::{field, go_struct, names};
@@ -65,7 +68,7 @@ fn to_core(event: &Value) -> Value {
     event
 }
 
-/// Checks an Event of `events.k8s.io`. An update can change only its series.
+/// Checks an Event of `events.k8s.io`. Apart from metadata, an update can change only the field `series`.
 pub(super) fn check(subject: &Subject<'_>, findings: &mut Findings) {
     let event = to_core(subject.value);
     let old = subject.old.map(to_core);

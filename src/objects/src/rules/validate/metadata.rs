@@ -11,7 +11,8 @@ use super::{Findings, Rules, annotations, invalid, labels};
 use crate::kinds::Kind;
 use crate::rules::hooks;
 
-/// The groups whose kinds may have any finalizer. Custom kinds and the Events of the core group may also have any.
+/// The groups whose kinds may have a finalizer that is neither standard nor qualified by a domain. The Events of the
+/// core group may too, and custom kinds get only a warning.
 const ANY_FINALIZER: [&str; 7] = [
     "admissionregistration.k8s.io",
     "apiextensions.k8s.io",

@@ -221,8 +221,8 @@ fn check_exceptions(block: &Subject<'_>, findings: &mut Findings) {
     let text = field::text_or_empty(block.value, &["cidr"]);
     let Some((whole, length)) = parse_lenient_cidr(text) else { return };
 
-    // Refuse a range with leading zeros. Node agents skip such a range, and would then allow or deny other addresses
-    // than the author means.
+    // Refuse a range with leading zeros. The agents that enforce NetworkPolicies on the nodes skip such a range, and
+    // would then allow or deny other addresses than the author means.
     let has_zeros = |text: &str| {
         let (address, length) = text.split_once('/').unwrap_or_default();
         address.parse::<IpAddr>().is_err() || (length.len() > 1 && length.starts_with('0'))

@@ -52,7 +52,8 @@ pub(super) fn refuse_min_domains(subject: &Subject<'_>, findings: &mut Findings)
     refuse_field(subject, findings, "minDomains", &detail);
 }
 
-/// Refuses two spread constraints with the same key and action. The error names the earlier constraint.
+/// Refuses two spread constraints with the same `topologyKey` and `whenUnsatisfiable`. The error names the earlier
+/// constraint.
 pub(super) fn check_spread_duplicates(subject: &Subject<'_>, findings: &mut Findings) {
     let mut known = BTreeMap::new();
     for (index, constraint) in field::items(subject.value, &[]).iter().enumerate() {

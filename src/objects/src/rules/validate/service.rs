@@ -1,5 +1,7 @@
 //! The functions that the rule table of Services, Endpoints and EndpointSlices calls, for checks that a table cannot
 //! express.
+//!
+//! The rule table is the text file `kinds/rules/service.rules`, which lists the rules of each field.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -30,7 +32,8 @@ pub(super) fn check_annotations(service: &Subject<'_>, findings: &mut Findings) 
     }
 }
 
-/// Checks that the allocated values of a Service do not change as long as its type needs them.
+/// Checks that the `clusterIP`, `loadBalancerClass` and `healthCheckNodePort` of a Service do not change as long as its
+/// type needs them.
 pub(super) fn check_change(service: &Subject<'_>, findings: &mut Findings) {
     let (Some(new), Some(old)) = (service.value.get("spec"), service.old.and_then(|old| old.get("spec"))) else {
         return;
@@ -309,8 +312,10 @@ pub(super) fn check_source_ranges(spec: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
-/// Refuses an endpoint address that leads to the node itself. The `kubernetes` Service may have loopback addresses,
-/// which replicas on one host use.
+/// Refuses an endpoint address or external IP that is unspecified, loopback or link-local.
+///
+/// The Service `default/kubernetes` may have loopback addresses, because control-plane replicas that run on one host
+/// listen on them.
 pub(super) fn check_routable_ip(ip: &Subject<'_>, findings: &mut Findings) {
     let Some(address) = parse_lenient_ip(ip.text()).map(|address| address.to_canonical()) else { return };
     let metadata = |field: &str| field::text_or_empty(ip.object, &["metadata", field]);

@@ -1,5 +1,8 @@
 //! The formats and checks that the rule tables of many kinds use: IP addresses, CIDR ranges, and names and amounts of
 //! resources.
+//!
+//! A rule table is a text file that lists the rules of each field, and calls functions by name. A *format* is such a
+//! function that returns the problems of a text.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -58,7 +61,7 @@ pub(super) fn parse_lenient_ip(text: &str) -> Option<IpAddr> {
     }
 }
 
-/// Parses a range leniently. Returns the address with its host bits, and the length of the prefix.
+/// Parses a CIDR range, allowing leading zeros. Returns the address with its host bits, and the length of the prefix.
 pub(super) fn parse_lenient_cidr(text: &str) -> Option<(IpAddr, u8)> {
     let (address, length) = text.split_once('/')?;
     let address = parse_lenient_ip(address)?;

@@ -4,8 +4,8 @@
 //! describes the format. A rule that relates several fields is a Rust function, a [`Check`], that a table calls by
 //! name.
 //!
-//! The *feature level* is a replicated number that rises once all replicas support the next level. Higher levels add
-//! rules.
+//! The *feature level* is a replicated number that rises once all control-plane replicas support the next level. Higher
+//! levels add rules.
 //!
 //! This file has the parsed form of the tables. `parse` builds it once, and `apply` runs it on an object.
 
@@ -53,8 +53,10 @@ pub(super) type Check = fn(&Subject<'_>, &mut Findings);
 /// A function that sets defaults, and must be idempotent. Tables call it with `set NAME`.
 pub(super) type Setter = fn(&mut Value);
 
-/// The rules that apply: those of one feature level of the cluster and of all earlier levels. The level decides, and
-/// not the release, because replicas of different releases must accept and store the same objects.
+/// The rules that apply: those of one feature level of the cluster and of all earlier levels.
+///
+/// The level decides, and not the release of quiltd, because replicas of different releases must accept and store the
+/// same objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rules(u32);
 
@@ -104,7 +106,8 @@ pub struct Findings {
     pub warnings: Vec<String>,
     /// Warnings about kinds and fields that are stored, but ignored.
     pub without_effect: Vec<String>,
-    /// The fields to which the rules declared by their type do not apply, because the rule tables replace them.
+    /// The paths of the fields that the module `declared` skips, because a rule table has dealt with them. That module
+    /// checks the allowed values and bounds that the Kubernetes types declare.
     pub(super) unchecked: Vec<String>,
 }
 
@@ -114,13 +117,15 @@ impl Findings {
         self.errors.push(FieldError::invalid(&subject.path(), subject.value, detail));
     }
 
-    /// Adds an error that shows the value as a struct of this [shape](go_struct).
+    /// Adds an error that prints the value as Kubernetes prints a Go struct. The [shape](go_struct) lists the struct's
+    /// fields.
     pub(super) fn refuse_struct(&mut self, subject: &Subject<'_>, shape: &str, detail: &str) {
         self.errors.push(go_struct::invalid(&subject.path(), subject.value, shape, detail));
     }
 }
 
-/// A part of a table, named by its first word.
+/// A top-level block of a table, named by its first word: the rules for an object (`kind`), the rules for writes to its
+/// status (`status`), or its defaults (`defaults`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Section {
     Kind,
@@ -258,7 +263,7 @@ pub(super) fn check(
     TABLES.check(TABLES.find_section(section, kind), object, old, rules, findings);
 }
 
-/// Sets the defaults of the kind's table, which feature level 1 does not have. Idempotent.
+/// Sets the defaults of the kind's table. Idempotent. Callers skip this at feature level 1, which has no such defaults.
 pub fn set_defaults(kind: &Kind, object: &mut Value, rules: Rules) {
     apply::set_defaults(&TABLES, TABLES.find_section(Section::Defaults, kind), object, rules);
 }

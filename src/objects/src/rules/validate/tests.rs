@@ -1,4 +1,4 @@
-//! Validation errors, kind by kind, with the messages of Kubernetes.
+//! Tests of validation, kind by kind. The expected errors have the messages of Kubernetes.
 
 mod autoscaling;
 mod batch;
@@ -487,7 +487,7 @@ fn declared_rules() {
     assert_eq!(errors(roles, &role), ["rules[0].verbs: Required value: verbs must contain at least one value"]);
 }
 
-/// Workloads have the rules of the Quilt API.
+/// A `quilt.sh` Workload has the same rules here as in the Quilt API, the control plane's own REST API.
 #[test]
 fn workloads() {
     let workloads = kind("quilt.sh", "v1", "Workload");

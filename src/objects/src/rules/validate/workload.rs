@@ -1,4 +1,7 @@
-//! Validation of `quilt.sh/v1` Workloads. The rules for `spec` are the same in the Kubernetes API and in the Quilt API.
+//! Validation of `quilt.sh/v1` Workloads.
+//!
+//! A Workload runs a number of replicas of one command. The rules for its `spec` are the same in the Kubernetes API and
+//! in the Quilt API, the control plane's own REST API.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! The OpenAPI descriptions of Quilt's own types, such as Workload, and of the metrics types.
+//! The OpenAPI descriptions of this control plane's own types (the group `quilt.sh`), such as Workload, and of the
+//! metrics types.
 
 /// Returns the description of a definition in `OWN`, or of its `field`. The list type of any kind gets a generic
 /// description that names its items.

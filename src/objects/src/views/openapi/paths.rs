@@ -24,7 +24,7 @@ struct Operation<'a> {
     action: &'a str,
     /// The kind that is read or written.
     gvk: Gvk,
-    /// Definition of the response, or empty.
+    /// The name of the response's definition. Empty if the response has none.
     answer: String,
     body: Body,
     query: &'a [(&'a str, &'a str)],

@@ -22,8 +22,8 @@ enum Form {
     /// A list of any JSON values, as text.
     Anys,
     Message(&'static Message),
-    /// An object with arbitrary keys: a repeated pair of name and value. The path leads to the message within the
-    /// value.
+    /// An object with arbitrary keys: a repeated pair of name and value. The field numbers lead from the pair's value,
+    /// through wrapping messages, to the given message.
     Map(&'static [u32], &'static Message),
     /// A parameter of an operation. Its field `in` (body, query or path) determines the message type.
     Parameter,

@@ -17,7 +17,7 @@ pub enum FieldSelectorError {
         /// The invalid part.
         part: String,
     },
-    /// A backslash before a character that does not need one.
+    /// A backslash before a character that does not need one, or an `=` without a backslash in a value.
     #[error("invalid field selector: {value}: unescaped or unknown escape sequence")]
     Escape { value: String },
     #[error("field label not supported: {0}")]
@@ -117,7 +117,7 @@ impl FieldSelector {
         self.matches_with(|field| if self.is_custom { text_at(object, field) } else { value_of(object, field) })
     }
 
-    /// Matches the values that `field` looks up.
+    /// Whether all terms hold. The function `field` returns the value of a field, given its name.
     pub fn matches_with<'a>(&self, field: impl Fn(&str) -> Cow<'a, str>) -> bool {
         self.terms.iter().all(|term| (field(&term.field) == term.value) == (term.operator == Operator::Equal))
     }
@@ -294,7 +294,8 @@ mod tests {
         }
     }
 
-    /// Only declared fields can be used in selectors.
+    /// A custom kind can be selected by its name, its namespace and the `selectableFields` of its definition, and by
+    /// nothing else.
     #[test]
     fn selectable_fields_select() {
         let fields = json!([{"jsonPath": ".spec.engine"}, {"jsonPath": ".status.replicas"}]);

@@ -11,7 +11,7 @@ use crate::kinds::Kind;
 use crate::kinds::crd::structural::Structural;
 use crate::kinds::selectable_path;
 
-/// The place where objects store a label or a field. Equal attributes read the same value from any record.
+/// The place where objects store a label or a field. Equal attributes read the same value from any stored object.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Attribute {
     path: Vec<String>,
@@ -163,7 +163,8 @@ mod tests {
     use crate::kinds::registry::registry;
     use crate::views::select::field_selector::value_of;
 
-    /// Every selectable field of every kind reads from the stored bytes as from the served object, whatever it holds.
+    /// Every selectable field of every kind has the same value when read from the stored bytes as in the served object,
+    /// whatever the JSON type of the value.
     #[test]
     fn fields_read_as_from_the_served_object() {
         let values = [Value::Null, json!(""), json!("a\"\\é"), json!(true), json!(3), json!([{"ip": "x"}]), json!({})];

@@ -1,5 +1,5 @@
 //! The columns that `kubectl get` shows for workloads: Deployments, ReplicaSets, StatefulSets, DaemonSets, Jobs,
-//! CronJobs, Quilt's Workloads and related kinds.
+//! CronJobs, the Workloads of `quilt.sh` and related kinds.
 
 use quilt_values::label_selector::LabelSelector;
 use quilt_values::{condition, field};

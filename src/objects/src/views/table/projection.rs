@@ -84,7 +84,8 @@ pub struct Projection {
 }
 
 impl Projection {
-    /// Returns `None` if a column of a custom kind may read the object's `kind`, which is not stored.
+    /// Builds the projection for `kind`. Returns `None` if a column of a custom kind may read the object's field
+    /// `kind`, which the stored JSON omits.
     #[must_use]
     pub fn new(kind: &Kind, include: IncludeObject, version: MetaVersion) -> Option<Self> {
         let mut parts = Parts::Fields(Vec::new());
@@ -126,7 +127,8 @@ impl Projection {
     }
 }
 
-/// Writes a stored object with `apiVersion` and `kind` among its sorted members.
+/// Writes a stored object, and adds the `apiVersion` and `kind` with which it is served. The members are sorted by
+/// name.
 fn write_typed(out: &mut Vec<u8>, kind: &Kind, stored: &[u8]) {
     let own = [("apiVersion", kind.api_version()), ("kind", kind.kind.to_string())];
     let own = own.map(|(name, text)| (name.as_bytes(), Cow::<[u8]>::Owned(Value::from(text).to_string().into_bytes())));

@@ -1,5 +1,7 @@
-//! Tests of the validation of Services, Endpoints and NetworkPolicies. Single fields are covered elsewhere, by the
-//! recorded verdicts of Kubernetes.
+//! Tests of the validation of Services, Endpoints and NetworkPolicies.
+//!
+//! Single fields are covered by `cargo xtask compare --recorded`, which compares quiltd's answers with recorded answers
+//! of kube-apiserver.
 
 use quilt_values::field;
 use serde_json::{Value, json};

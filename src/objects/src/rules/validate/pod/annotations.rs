@@ -1,5 +1,5 @@
 //! Checks the annotations of Pods that Kubernetes interprets: the one that identifies mirror Pods, the deletion cost,
-//! and the old forms of security profiles.
+//! and the old forms of tolerations and security profiles.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};

@@ -12,7 +12,8 @@ use crate::rules::validate::{Findings, Rules};
 
 const LISTS: [&str; 2] = ["containers", "initContainers"];
 
-/// Checks a Pod that went through [`crate::rules::hooks::prepare_for_update`].
+/// Checks a resize. `new` is the stored Pod with the requested resources, as
+/// [`crate::rules::hooks::prepare_for_update`] builds it.
 pub(crate) fn check(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Findings {
     let mut findings = Findings::default();
     let mut forbid = |at: &Path, detail: &str| findings.errors.push(FieldError::forbidden(at, detail));

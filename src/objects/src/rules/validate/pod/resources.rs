@@ -1,4 +1,4 @@
-//! Requests and limits of containers and of whole Pods, and their resource claims.
+//! Checks the requests and limits of containers and of whole Pods, and their resource claims.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,8 @@ const HUGE_PAGES: &str = "hugepages-";
 
 type Amounts<'a> = Option<&'a Map<String, Value>>;
 
-/// Whether Kubernetes defines the resource. The other resources are devices, which come in whole numbers.
+/// Whether Kubernetes defines the resource. The others are extended resources, such as GPUs, which come in whole
+/// numbers.
 fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }

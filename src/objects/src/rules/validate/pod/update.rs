@@ -14,7 +14,10 @@ const UPDATE_FORBIDDEN: &str = "pod updates may not change fields other than \
     additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was \
     previously negative)";
 
-/// Checks that an update changes only images, the deadline and additional tolerations. While a Pod has scheduling
+/// Checks that an update makes only the changes that Kubernetes allows in the spec of a Pod.
+///
+/// An update may change images and `tolerationSeconds`, set or lower `activeDeadlineSeconds`, add tolerations and
+/// ephemeral containers, remove scheduling gates, and replace a negative grace period by 1. While a Pod has scheduling
 /// gates, its choice of nodes can also be narrowed.
 pub(super) fn check_update(subject: &Subject<'_>, findings: &mut Findings) {
     let new_spec = subject.value;

@@ -1,4 +1,5 @@
-//! Checks of a Pod's volumes: the paths of their files, and the mounts, devices and variables that refer to them.
+//! Checks of a Pod's volumes: the paths of their files, and the mounts, devices and environment variables that refer to
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -143,7 +144,7 @@ fn index_volumes<'a>(subject: &Subject<'a>, errors: &[FieldError]) -> BTreeMap<&
     by_name
 }
 
-/// Checks that mounts, devices and variables name volumes of the right kind.
+/// Checks that mounts, devices and environment variables name volumes of the right kind.
 pub(super) fn check_mounts(subject: &Subject<'_>, findings: &mut Findings) {
     let volumes = index_volumes(subject, &findings.errors);
     let errors = &mut findings.errors;

@@ -151,7 +151,8 @@ pub(super) fn warn_of_duplicates(subject: &Subject<'_>, findings: &mut Findings)
     }
 }
 
-/// Warns of a variable that is defined twice, unless the second definition extends the first by referring to it.
+/// Warns of an environment variable that is defined twice, unless the second definition extends the first by referring
+/// to it.
 pub(super) fn warn_of_hidden_variables(subject: &Subject<'_>, findings: &mut Findings) {
     let mut known = BTreeSet::new();
     for (index, variable) in field::items(subject.value, &[]).iter().enumerate() {

@@ -117,8 +117,8 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
     let empty = json!({});
     let [spec, old_spec] = [claim.value, old].map(|claim| claim.get("spec").unwrap_or(&empty));
 
-    // `rest` is the new spec with the allowed changes undone. The oldest rules allow every change except that of the
-    // volume.
+    // `rest` is the new spec with the allowed changes undone. The oldest rules (`Rules::LEVEL_1`) allow every change
+    // except that of `volumeName`.
     let mut rest = if claim.rules >= Rules::LEVEL_2 { spec.clone() } else { old_spec.clone() };
     let has_volume = !field::text_or_empty(old_spec, &["volumeName"]).is_empty();
     let mut before = old_spec.clone();
@@ -152,8 +152,8 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
         field::keep(&mut rest, old_spec, &["volumeAttributesClassName"]);
     }
 
-    // Complete the data sources in both specs before comparing them, because the stored claim may be older than these
-    // defaults.
+    // Fill in `dataSource` and `dataSourceRef` from each other in both specs before comparing them, because the stored
+    // claim may have only one of the two.
     complete_data_sources(&mut before, true);
     complete_data_sources(&mut rest, true);
 

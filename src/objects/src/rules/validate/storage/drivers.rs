@@ -22,8 +22,8 @@ pub(super) fn check_name(name: &Subject<'_>, findings: &mut Findings) {
 
 /// Refuses a change of a class's provisioner, unless the old one is the built-in provisioner of local volumes.
 ///
-/// The class `local-path` is created again when it is deleted, so another provisioner can take it over only by an
-/// update. Existing volumes are not affected, since they name their driver themselves.
+/// The built-in StorageClass `local-path` is created again when it is deleted, so another provisioner can take it over
+/// only by an update. Existing volumes are not affected, since they name their driver themselves.
 pub(super) fn check_provisioner_change(provisioner: &Subject<'_>, findings: &mut Findings) {
     let Some(old) = provisioner.old.filter(|old| *old != provisioner.value) else { return };
     if *old == LOCAL_VOLUMES {
@@ -109,7 +109,8 @@ pub(super) fn warn_of_topology_labels(labels: &Subject<'_>, findings: &mut Findi
     }
 }
 
-/// Refuses duplicate audiences. Unlike the table's rule `unique`, this also counts the empty audience.
+/// Refuses duplicate audiences in the `tokenRequests` of a CSIDriver. Unlike the generic rule `unique` of the rule
+/// tables (`kinds/rules/`), this also counts the empty audience.
 pub(super) fn check_token_audiences(requests: &Subject<'_>, findings: &mut Findings) {
     let mut seen = BTreeSet::new();
     for (index, request) in field::items(requests.value, &[]).iter().enumerate() {
@@ -121,8 +122,8 @@ pub(super) fn check_token_audiences(requests: &Subject<'_>, findings: &mut Findi
     }
 }
 
-/// Checks an update of a CSINode. Drivers may be added and removed, but in an existing driver only the number of
-/// volumes can change.
+/// Checks an update of a CSINode. Drivers may be added and removed, but in an existing driver only `allocatable`, the
+/// limit on its volumes, can change.
 pub(super) fn check_node_drivers_change(drivers: &Subject<'_>, findings: &mut Findings) {
     let before = drivers.old.map_or(&[][..], |old| field::items(old, &[]));
     let before: BTreeMap<_, _> = before.iter().map(|driver| (field::text(driver, &["name"]), driver)).collect();

@@ -21,7 +21,8 @@ const PERSISTENT_SOURCES: &str = "hostPath gcePersistentDisk awsElasticBlockStor
 const SOURCES_WITH_MOUNT_OPTIONS: &str = "gcePersistentDisk awsElasticBlockStore glusterfs nfs rbd quobyte cephfs iscsi \
     cinder azureFile vsphereVolume azureDisk photonPersistentDisk";
 
-/// The shape of the Go struct of a PersistentVolume's source, by which errors print a value as Kubernetes does.
+/// The fields of Kubernetes' Go struct for a PersistentVolume's source, in the notation of `quilt_values::go_struct`.
+/// Errors use them to print a value as Kubernetes does.
 pub(super) const SOURCE_SHAPE: &str = "\
     GCEPersistentDisk? { PDName FSType Partition=0 ReadOnly=false } AWSElasticBlockStore? { VolumeID FSType \
     Partition=0 ReadOnly=false } HostPath? { Path Type? } Glusterfs? { EndpointsName:endpoints Path ReadOnly=false \
@@ -60,7 +61,7 @@ fn present<'a>(sources: &'static str, volume: &'a Value) -> impl Iterator<Item =
 }
 
 pub(super) fn check_one_pod_source(volume: &Subject<'_>, findings: &mut Findings) {
-    // A shortcut: most volumes have only a name and one source.
+    // Skip the search for extra sources if the volume has only a name and one source, as most do.
     if volume.value.as_object().is_some_and(|fields| fields.len() > 2 || !fields.contains_key("name")) {
         refuse_sources(present(POD_SOURCES, volume.value).skip(1), volume, findings);
     }

@@ -35,7 +35,8 @@ fn changes_of_claims() {
     let none = json!({});
     let volume = json!({"volumeName": "a"});
     let class = json!({"storageClassName": "a"});
-    // Phase, before, after, the refused fields at level 1 and at level 2.
+    // Each row has the claim's phase, its spec fields before and after the update, and the refused fields at level 1
+    // and at the latest level.
     let table = [
         ("Pending", &none, volume.clone(), "", ""),
         ("Bound", &volume, json!({"volumeName": "b"}), "spec", "spec"),

@@ -1,4 +1,5 @@
-//! Applies parsed rule tables to an object: checks it, or sets its defaults.
+//! Applies parsed rule tables to an object: checks it, or sets its defaults. A rule table is a text file in which each
+//! line names a field and its rules.
 
 use std::collections::HashSet;
 

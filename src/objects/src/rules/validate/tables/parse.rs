@@ -44,7 +44,8 @@ pub(super) fn parse(modules: &[&Module]) -> Result<Tables, String> {
         .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
         .collect();
 
-    // A `use` may come before the set that it names, so the names are collected first.
+    // A block `set NAME` defines rules that other lines include with `use NAME`. A `use` may come before its set, so
+    // the names are collected first.
     let mut set_names = HashMap::new();
     for (index, (_, line)) in lines.iter().filter(|(depth, line)| *depth == 0 && !line.starts_with(SINCE)).enumerate() {
         if line.strip_prefix("set ").is_some_and(|name| set_names.insert(name, index).is_some()) {

@@ -1,4 +1,5 @@
-//! Tests of the format of rule tables, and that the built-in tables fit the types of their kinds.
+//! Tests of the format of rule tables, and that the built-in tables fit the types of their kinds. A rule table is a
+//! text in which each line names a field and its validation rules.
 //!
 //! Each rule applies from a *feature level* on, a replicated number that rises once all replicas support the next
 //! level.
@@ -11,7 +12,7 @@ use super::*;
 use crate::kinds::registry::registry;
 use crate::kinds::schema::Node;
 
-/// Notes the lines whose path exists in `node`.
+/// Adds to `matched` the lines of a table whose field path exists in the type `node`.
 fn note_matches(items: &[Item], node: Node<'_>, matched: &mut HashSet<*const Item>) {
     for item in items {
         match item {

@@ -1,6 +1,8 @@
-//! Validation tests that a comparison with Kubernetes' answers cannot cover: objects of earlier releases, and feature
-//! level 1. The *feature level* is a replicated number that rises once all control-plane replicas support the next
-//! level. Higher levels add validation rules.
+//! Validation tests that a comparison with Kubernetes' answers cannot cover: objects stored by earlier releases of
+//! quiltd, and feature level 1.
+//!
+//! The *feature level* is a replicated number that rises once all control-plane replicas support the next level. Higher
+//! levels add validation rules.
 
 use serde_json::{Value, json};
 

@@ -141,7 +141,8 @@ fn every_kind_is_described() {
             let gvk = json!({"group": kind.group, "version": kind.version, "kind": kind.kind});
             let listed = discovery["resources"].as_array().expect("a list").iter();
             let listed = listed.clone().find(|one| one["name"] == json!(kind.plural)).expect("listed");
-            // Every kind that can be listed can be watched.
+            // A watch has no path of its own, so `verbs` reports one for every kind that can be listed. The loop below
+            // drops it for the kinds that cannot be watched.
             let expected: Vec<&str> =
                 listed["verbs"].as_array().expect("verbs").iter().filter_map(Value::as_str).collect();
             for (document, definitions) in [(&v2, &v2["definitions"]), (&v3, &v3["components"]["schemas"])] {
