@@ -1,7 +1,9 @@
-//! The Kubernetes object model as data: kinds, types, decoding, defaults, validation and patches, driven by one table.
+//! The Kubernetes object model as data: kinds, types, decoding, defaults, validation and patches, driven by one
+//! checked-in table that describes the built-in kinds.
 //!
-//! Each layer imports only those after it: [`views`], [`admission`], [`apply`], [`rules`], [`codec`], [`kinds`]. What needs no kind
-//! is in `quilt-values`. Read the layers from the bottom up, beginning with [`kinds`].
+//! Each layer imports only those after it: [`views`], [`admission`], [`apply`], [`rules`], [`codec`], [`kinds`]. Code
+//! that does not depend on an object's kind is in the crate `quilt-values`. Read the layers from the bottom up,
+//! beginning with [`kinds`].
 //!
 //! Pure: no clock, no randomness, no async and no IO.
 #![forbid(unsafe_code)]

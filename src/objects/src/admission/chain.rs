@@ -1,11 +1,16 @@
-//! [`admit`]: the admission chain. Every object that a client of either API writes, or that a controller creates, passes
-//! these steps in this order: default, mutate, validate, check, allocate and charge the quotas.
+//! [`admit`]: the admission chain. Every object that a client writes, through the Kubernetes API or the Quilt API, or
+//! that a controller creates, passes through it.
+//!
+//! Its steps run in this order: default, mutate, validate, check, allocate and charge the quotas.
 //!
 //! The [`Host`] gives the chain access to the cluster's state. The *reviewer* runs the cluster's admission webhooks and
 //! policies.
 //!
 //! The control plane computes (*plans*) a write again if it has to wait for the reviewer, so the chain may run several
 //! times for one request.
+//!
+//! `Rules` numbers the successive sets of defaults and validation rules, and `LEVEL_1` is the oldest. A level applies
+//! once every replica of the control plane supports it.
 
 use std::borrow::Cow;
 
@@ -143,9 +148,10 @@ pub enum Part {
     EphemeralContainers,
     /// The subresource of Pods for the CPU and memory of their containers.
     Resize,
-    /// Metadata, spec and status at once. Only the control plane does this, such as with what an agent reports.
+    /// Metadata, spec and status at once. Only the control plane writes all of them together, for example to store what
+    /// the agent on a node reports.
     Whole,
-    /// Whatever a subresource changed. The subresource has validated it.
+    /// The fields that the handler of another subresource has changed. That handler has already validated them.
     Subresource,
 }
 
@@ -167,16 +173,20 @@ impl Author<'_> {
     }
 }
 
-/// The settings of admission. They follow from the cluster's record, and from which features every replica supports.
+/// The settings of admission. The caller derives them from the cluster's stored configuration, and from the features
+/// that every replica supports.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// A new Pod needs its service account and its priority class.
+    /// Whether a new Pod gets the priority of its PriorityClass, and is refused if that class is missing.
+    ///
+    /// Together with `service_account_tokens`, this also refuses a Pod whose service account is missing.
     pub pod_checks: bool,
     /// A new Pod gets a token of its service account.
     pub service_account_tokens: bool,
     /// The seconds for which a new Pod tolerates an unavailable node.
     pub toleration_secs: Option<u64>,
-    /// The Pod Security level that no namespace goes below; `None` if not even their labels apply.
+    /// The lowest Pod Security level that is enforced in every namespace. `None` turns Pod Security admission off,
+    /// whatever the labels of a namespace say.
     pub pod_security_floor: Option<Level>,
     /// Which defaults and validation apply.
     pub rules: Rules,
@@ -400,8 +410,10 @@ fn mutate<H: Host>(
     Ok(is_limited)
 }
 
-/// Returns a CertificateSigningRequest as the reviewer should see it: with its earlier `certificate`. The host signs an
-/// approved request at once, and differently each time the write is planned, while Kubernetes signs in a later write.
+/// Returns a CertificateSigningRequest as the reviewer should see it: with its earlier `certificate`.
+///
+/// `Host::check` signs an approved request at once, while Kubernetes signs in a later write. The certificate differs
+/// each time the write is planned, so the reviewer would have to be asked again each time.
 fn before_signing(object: &Value, certificate: Option<Value>) -> Cow<'_, Value> {
     if field::get(object, &CERTIFICATE) == certificate.as_ref() {
         return Cow::Borrowed(object);
@@ -454,8 +466,8 @@ fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Val
     Ok(true)
 }
 
-/// Restores the reserved labels and annotations by which a controller finds its Pods. Without them the controller would
-/// replace each Pod at once.
+/// Restores the labels and annotations with the reserved prefix `quilt.sh/`, by which a controller finds its Pods.
+/// Without them the controller would replace each Pod at once.
 fn keep_reserved_keys(changed: &mut Value, own: &Value) {
     for part in ["labels", "annotations"] {
         let entries = field::map(own, &["metadata", part]).into_iter().flatten();

@@ -92,7 +92,7 @@ impl Configuration {
         }
     }
 
-    /// Whether nothing could match any request.
+    /// Whether there is no webhook and no binding, so that no request can match.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         [&self.mutating, &self.validating].iter().all(|stage| stage.webhooks.is_empty() && stage.bindings.is_empty())

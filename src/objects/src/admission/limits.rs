@@ -48,8 +48,8 @@ pub fn set_defaults<'a>(ranges: impl IntoIterator<Item = &'a Value>, pod: &mut V
     completed
 }
 
-/// Sets the defaults of one limit range, and returns whether any was missing. Stops once the added `bytes` make the Pod
-/// too large to be stored.
+/// Sets the defaults of one limit range, and returns whether any was missing. `bytes` counts what the defaults have
+/// added to the Pod. No more are added once it exceeds half the limit for a request body.
 fn complete(range: &Value, pod: &mut Value, bytes: &mut usize) -> bool {
     let mut limits = Amounts::default();
     let mut requests = Amounts::default();

@@ -1,4 +1,7 @@
-//! Admission: [the chain](admit), and the rules of its steps. Pure, so that both APIs and the controllers run the same code.
+//! Admission: [the chain](admit) of steps that completes and checks an object before it is written, and the rules of
+//! those steps.
+//!
+//! The code does no IO, so that the Kubernetes API, the Quilt API and the controllers can all run it.
 
 mod chain;
 pub mod dynamic;

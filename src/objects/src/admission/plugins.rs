@@ -1,5 +1,8 @@
-//! The smaller default admission plugins of Kubernetes: default classes, finalizers that protect storage, the
-//! expansion of claims, runtime classes, and the taint of a new node.
+//! The smaller default admission plugins of Kubernetes: default classes, finalizers that protect storage, the expansion
+//! of claims, runtime classes, and the taint of a new node.
+//!
+//! A *claim* is a PersistentVolumeClaim. `Rules` numbers the successive sets of defaults and validation rules, and
+//! these plugins run from `Rules::LEVEL_2` on.
 
 use std::collections::HashSet;
 
@@ -87,8 +90,9 @@ fn add_once(object: &mut Value, list: &[&str], item: Value) {
     }
 }
 
-/// Taints a new node as not ready, so that it gets no Pod before its conditions have been evaluated. An agent's node is
-/// skipped: its registration sets the taints.
+/// Taints a new node as not ready, so that it gets no Pod before its conditions have been evaluated.
+///
+/// A node that is run by Quilt's own agent instead of a kubelet is skipped: the agent's registration sets its taints.
 fn taint_new_node(node: &mut Value) {
     let is_not_ready = |taint: &Value| {
         field::text(taint, &["key"]) == Some(TAINT_NOT_READY) && field::text(taint, &["effect"]) == Some("NoSchedule")

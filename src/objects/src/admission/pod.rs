@@ -1,5 +1,8 @@
 //! Gives a new Pod what it gets from its cluster: its service account, its priority, and tolerations of unavailable
 //! nodes.
+//!
+//! `Rules` numbers the successive sets of defaults and validation rules. A level applies once every replica of the
+//! control plane supports it.
 
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::node_rules::copy_topology_labels;
@@ -81,8 +84,9 @@ pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value
     Ok(())
 }
 
-/// Reads the Pod's service account, and refuses the Pod if that is missing. The default account is not required: a
-/// controller creates it, maybe later than the first Pod.
+/// Reads the Pod's service account. Refuses the Pod if the account is missing and the settings require it.
+///
+/// The default account is never required: a controller creates it, maybe later than the first Pod.
 fn service_account<H: Host>(host: &H, request: &Request<'_>, pod: &Value) -> Result<Option<Value>, H::Error> {
     let namespace = request.namespace;
     let name = field::text_or_empty(pod, &["spec", "serviceAccountName"]);

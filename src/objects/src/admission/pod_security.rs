@@ -41,7 +41,8 @@ pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, object: &Value) ->
         ("", "Namespace") if is_client => check_namespace(host, request, floor, object),
         ("", "PersistentVolume") if is_client => Ok(check_volume(request, floor, object)?),
         _ if !is_client || request.part != Part::Main => Ok(()),
-        // A Quilt Workload has no field that the checks look at, so it is checked as a minimal Pod.
+        // A Workload, Quilt's own kind that runs replicas of one command, has no field that the checks look at, so it
+        // is checked as a minimal Pod.
         ("quilt.sh", "Workload") => {
             check_template(host, request, floor, &json!({"spec": {"containers": [{"name": "main"}]}}))
         }
@@ -156,7 +157,7 @@ fn check_namespace<H: Host>(host: &H, request: &Request<'_>, floor: Standard, ne
     let before = request.old.map(read).unwrap_or_default();
     let name = field::text_or_empty(new, &["metadata", "name"]);
 
-    // Only new invalid labels are refused, since earlier releases stored any value.
+    // Only new invalid labels are refused, since earlier releases of quiltd stored any value.
     if policy.errors.iter().any(|error| !before.errors.contains(error)) {
         return Err(Status::invalid(request.kind.into(), name, &policy.errors).into());
     }

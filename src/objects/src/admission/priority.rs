@@ -43,7 +43,7 @@ pub fn set<E>(
     let class = if name.is_empty() {
         default()?.unwrap_or_default()
     } else if let Some((_, value)) = PRIORITY_CLASSES.iter().find(|(system, _)| *system == name) {
-        // The system classes count as existing even if they have just been deleted.
+        // The built-in classes, such as `system-node-critical`, count as existing even if they have just been deleted.
         Class { name, value: *value, ..Class::default() }
     } else {
         match find(&name)? {

@@ -1,4 +1,7 @@
-//! Refuses the in-place resize of a Pod whose node has an agent that does not support it.
+//! Refuses the in-place resize of a Pod whose node has an agent that does not support resizing.
+//!
+//! An *agent* is Quilt's own program that runs the Pods of a node in place of a kubelet. Nodes without an agent are not
+//! checked.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};

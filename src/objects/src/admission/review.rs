@@ -33,7 +33,7 @@ pub trait Reviewer: fmt::Debug + Send + Sync {
     /// Answers each question, in their order. The reviewer applies its own timeout.
     fn review<'a>(&'a self, questions: &'a [Question]) -> Pin<Box<dyn Future<Output = Vec<Answer>> + Send + 'a>>;
 
-    /// Returns the served versions of a custom resource, for authors who know only the built-in kinds.
+    /// Returns the served versions of a custom resource, for callers that know only the built-in kinds.
     ///
     /// # Errors
     /// The resource's definition could not be read.
@@ -55,12 +55,12 @@ pub enum Operation {
     Create,
     Update,
     Delete,
-    /// A connection to a Pod.
+    /// A connection, such as `exec` in a Pod or a request to a `proxy` subresource.
     Connect,
 }
 
 impl Operation {
-    /// The name in rules and reviews.
+    /// The operation's name in the rules of webhooks and policies, and in an `AdmissionReview`.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -107,7 +107,7 @@ pub struct Question {
     pub object: Value,
     pub old: Value,
     pub options: Value,
-    /// The object's Namespace as the planned transaction sees it: a manifest may create the Namespace together with the
+    /// The object's Namespace as the planned transaction sees it: one transaction may create both the Namespace and the
     /// object.
     pub namespace_object: Value,
 }
@@ -231,8 +231,10 @@ impl Reviews {
         Ok(())
     }
 
-    /// Returns the action by which a client would update `old` to `new`. The control plane writes all parts of an
-    /// object at once, so a change of only the status is shown as an update of `status`.
+    /// Returns the action by which a client would update `old` to `new`.
+    ///
+    /// With `Part::Whole`, the control plane writes metadata, spec and status at once. If such a write changes only the
+    /// status, it is shown as an update of the subresource `status`.
     #[must_use]
     pub fn update<'a>(&'a self, kind: &'a Kind, part: Part, old: &Value, new: &Value) -> Action<'a> {
         let is_status = part == Part::Status || (part == Part::Whole && changes_only_status(kind, old, new));

@@ -31,7 +31,8 @@ pub fn user_of(name: &str) -> Resource<'_> {
     }
 }
 
-/// Whether a changed object can use more than before. Only these kinds are charged again.
+/// Whether an ordinary update can make an object of this kind use more than before. Other kinds are charged only at
+/// creation, and Pods also when they are resized.
 #[must_use]
 pub fn can_grow(resource: Resource<'_>) -> bool {
     resource.is("services") || resource.is(CLAIMS)
@@ -78,9 +79,11 @@ pub fn of(resource: Resource<'_>, object: &Value, now: Timestamp) -> Amounts {
     usage
 }
 
-/// Whether the Pod is to replace another Pod of its Quilt Workload and has no node yet. Such a Pod is charged to quotas
-/// only once it gets a node, which is when the Pod that it replaces is deleted. Otherwise a Workload that uses all of
-/// its quota could not leave a broken node.
+/// Whether the Pod is to replace another Pod of its Workload (Quilt's own kind that runs replicas of one command) and
+/// has no node yet.
+///
+/// Such a Pod is charged to quotas only once it gets a node, which is when the Pod that it replaces is deleted.
+/// Otherwise a Workload that uses all of its quota could not leave a broken node.
 fn is_waiting_replacement(pod: &Value) -> bool {
     field::get(pod, &["metadata", "annotations", REPLACES]).is_some()
         && field::text_or_empty(pod, &["spec", "nodeName"]).is_empty()

@@ -6,7 +6,8 @@ pub struct Warning {
     pub text: String,
 }
 
-/// What a warning is about. The Quilt API shows the topic as the warning's code.
+/// What a warning is about. The Quilt API, which is served beside the Kubernetes API, shows the topic as the warning's
+/// code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topic {
     /// A field is stored, but has no effect.

@@ -1,4 +1,5 @@
-//! Decodes the body of a server-side apply: the configuration that a field manager wants to own.
+//! Decodes the body of a server-side apply: the configuration, a partial object whose fields a field manager wants to
+//! own.
 
 use quilt_values::document::{DecodeError, Parsed};
 use serde_json::{Map, Value};

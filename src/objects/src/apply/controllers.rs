@@ -23,13 +23,17 @@ const AGGREGATION: &str = "clusterrole-aggregation-controller";
 /// Prefix of the annotations that the controller of Deployments writes.
 const DEPLOYMENT: &str = "deployment.kubernetes.io/";
 
-/// Whether a controller created the object. Other objects without records are from before ownership was recorded.
+/// Whether a controller created the object. Any other object without records was stored by a release of quiltd that did
+/// not record ownership.
 pub(super) fn is_controlled(object: &Value) -> bool {
     field::items(object, &["metadata", "ownerReferences"]).iter().any(|owner| field::flag(owner, &["controller"]))
 }
 
 /// Records the controllers as the owner of the whole status after a controller has written it. Objects without records
-/// get none. Objects of the core group are skipped too, since agents write the status of Nodes and Pods.
+/// get none.
+///
+/// Objects of the core group are skipped too, since the status of Nodes and Pods comes from the nodes, not from
+/// controllers.
 pub fn own_status(kind: &Kind, object: &mut Value) {
     let entries = field::items(object, &["metadata", "managedFields"]);
     if entries.is_empty() || kind.group.is_empty() {

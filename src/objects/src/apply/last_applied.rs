@@ -16,7 +16,7 @@ use crate::kinds::Kind;
 /// The manager of `kubectl apply --server-side`, the only one for which the annotation counts.
 pub(super) const KUBECTL: &str = "kubectl";
 
-/// Maximum size of all annotations of an object together, as upstream.
+/// Maximum size of all annotations of an object together, as in Kubernetes.
 const MAX_ANNOTATION_BYTES: usize = 256 * 1024;
 
 /// Returns the fields in the annotation of `live` whose values have not changed since they were applied.

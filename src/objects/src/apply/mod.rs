@@ -3,10 +3,11 @@
 //! A *manager* is a named writer, and its *record* is its entry in `metadata.managedFields`, which lists the fields
 //! that it owns. An apply merges a manager's configuration into the object, removes the fields that the manager applied
 //! before and no longer does, and is refused if it would change fields of other managers, unless forced. Any other
-//! write makes its manager the owner of what it changes. The type declares whether a list, map or object is owned as a
-//! whole or in parts.
+//! write makes its manager the owner of what it changes. The schema of the kind declares whether a list, map or object
+//! is owned as a whole or in parts.
 //!
-//! Objects written before ownership was recorded have no records, and get none until the first server-side apply.
+//! Objects that controllers created have no records, and neither have those stored by releases of quiltd that did not
+//! record ownership. They get none until the first server-side apply.
 
 mod applied;
 mod check;
@@ -59,8 +60,11 @@ pub enum Force {
     Refuse,
     /// The applying manager takes such fields from their owners.
     Take,
-    /// Like `Take`, and fields that the manager no longer applies are removed even if a person or a tool has also set
-    /// them. The first such apply treats the last `kubectl apply` as its predecessor.
+    /// Like `Take`, and fields that the manager no longer applies are removed even if an update or `kubectl apply` has
+    /// also set them.
+    ///
+    /// Fields that other managers have applied, or have written through a subresource, stay. If the manager has no
+    /// record yet, the last `kubectl apply` counts as its previous apply.
     Supersede,
 }
 
@@ -199,7 +203,7 @@ pub fn apply(
     let merged = match change.apply(live, applied, &mut next, writer.now, force) {
         Ok(merged) => merged,
         Err(mut conflicts) => {
-            // kubectl may take over the fields that its client-side apply has set, so those are no conflicts.
+            // kubectl may take over the fields that its client-side apply has set, so those are not conflicts.
             if writer.manager == last_applied::KUBECTL {
                 let allowed = last_applied::unchanged_fields(kind, live);
                 conflicts.retain_mut(|(_, fields)| {

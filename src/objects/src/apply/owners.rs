@@ -156,7 +156,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Removes the fields in `last` that no manager owns any more.
+    /// Removes the fields in `last`, the record of the writer's previous apply, that no manager owns any more.
     ///
     /// The fields below a removed field are removed with it, except fields that a manager owns and fields that no
     /// manager ever owned.

@@ -1,12 +1,16 @@
 //! Replays the changes that a write made to `metadata.managedFields` on another revision of the same object.
+//!
+//! Restoring an object from its history uses this to repeat some writes while it leaves out others.
 
 use serde_json::Value;
 
 use super::fields::FieldSet;
 use super::managers::{Managers, Operation, Record};
 
-/// Changes the `managedFields` of `own` as they have changed from `old` to `new`. Returns the fields that field
-/// managers have begun to apply. Malformed `managedFields` count as empty.
+/// Makes the same changes to the `managedFields` of `own` that a write made from `old` to `new`.
+///
+/// Returns the fields that managers with the operation `Apply` gained in that write. Malformed `managedFields` count as
+/// empty.
 pub fn replay_owners(own: &mut Value, old: &Value, new: &Value) -> FieldSet {
     let [mut managers, before, after] = [&*own, old, new].map(|object| Managers::read(object).unwrap_or_default());
 

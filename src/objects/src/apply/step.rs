@@ -13,7 +13,7 @@ use super::fields::Malformed;
 pub(super) enum Step {
     /// A field of an object or a key of a map.
     Field(String),
-    /// The item of a list with these keys, ordered by name.
+    /// The list item whose key fields have these values. The pairs are sorted by the name of the field.
     Item(Vec<(String, Scalar)>),
     /// A value of a set.
     Value(Scalar),

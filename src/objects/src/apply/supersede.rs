@@ -102,7 +102,8 @@ fn add_leftovers(kind: &Kind, applied: &Value, last: &mut FieldSet) {
     }
 }
 
-/// Removes from `others` the fields that are in `last` and not in `kept`.
+/// Removes from `others`, the fields of another manager, those that the last manifest had (`last`) and the new manifest
+/// (`kept`) lacks.
 fn release(ty: Type<'_>, others: &mut FieldSet, last: &FieldSet, kept: Option<&FieldSet>) {
     others.children.retain(|step, theirs| {
         let Some(last) = last.children.get(step) else { return true };

@@ -89,7 +89,8 @@ fn fields_no_longer_applied_are_removed() {
     );
 }
 
-/// A change of another manager's field is a conflict that names both. Applying the same value shares it, force takes it.
+/// A change of another manager's field is a conflict that names the manager and the field. Applying the same value
+/// shares the field, and a forced apply takes it over.
 #[test]
 fn conflicts_name_manager_and_field() {
     let mine = |image: &str| pod(&json!({"containers": [{"name": "a", "image": image}]}));
@@ -170,8 +171,8 @@ fn updates_move_ownership() {
     assert_eq!(reset["metadata"].get("managedFields"), None);
 }
 
-/// Fields from before ownership was recorded get one owner. A write to the main resource owns no status, and a write to
-/// the status owns only that.
+/// The fields of an object without `managedFields` get one owner at the first apply. A write to the main resource owns
+/// no status, and a write to the status owns only that.
 #[test]
 fn old_fields_and_subresources_have_owners() {
     let live = json!({"metadata": {"name": "d", "uid": "u"}, "spec": {"replicas": 1}, "status": {"replicas": 1}});

@@ -85,15 +85,17 @@ impl<'a> Type<'a> {
         matches!(self, Self::Declared { field: Some(_), .. })
     }
 
-    /// Whether every object of upstream's Go type has the field: a struct that is not a pointer, or a field that is
-    /// written even if empty. Setting such a field changes its content and adds no field.
+    /// Whether the field is always present in Kubernetes' Go type: a struct that is not a pointer, or a field that is
+    /// written even if empty.
+    ///
+    /// Setting such a field counts as a change of its content, not as adding the field.
     pub(super) fn is_implied(self) -> bool {
         let Self::Declared { node, field: Some(field) } = self else { return false };
         let from_go = field.number != 0;
         from_go && !field.pointer && (!field.omitempty || matches!(node.shape(), Shape::Object(_)))
     }
 
-    /// Returns the names of the time fields that upstream's Go type writes as null if they are not set.
+    /// Returns the names of the time fields that Kubernetes' Go type writes as null if they are not set.
     pub(super) fn implied_times(self) -> impl Iterator<Item = &'a str> {
         let object = match self {
             Self::Declared { node, .. } => node.object().map(|object| (node, object)),
@@ -204,7 +206,8 @@ impl<'a> Type<'a> {
         }
     }
 
-    /// Updates a set that was recorded when a list or map was owned in parts and that is now owned as a whole.
+    /// Adapts `set` to the current schema. Where it names parts of a list or map that is now owned as a whole, it gets
+    /// the whole value instead.
     pub(super) fn reconcile(self, set: &mut FieldSet) {
         let Self::Declared { node, .. } = self else { return };
         let holds_parts = matches!(node.shape(), Shape::Object(_) | Shape::Map(_) | Shape::List(..));

@@ -1,8 +1,9 @@
 //! Fields that Kubernetes always writes, even if they are zero: typed clients fail on objects without them.
 //!
 //! Go omits a zero value only if the field is a pointer or has `omitempty`; the generated table of built-in kinds
-//! records both. Objects are stored with the always-written fields. Objects that earlier releases stored may lack them:
-//! parsing adds the fields, and [`Missing`] finds the objects that must be parsed instead of being served as stored.
+//! records both. Objects are stored with the always-written fields. Objects that earlier releases of quiltd stored may
+//! lack them: parsing adds the fields, and [`Missing`] finds the objects that must be parsed instead of being served as
+//! stored.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -25,8 +26,8 @@ pub fn fill(kind: &Kind, object: &mut Value) {
     }
 }
 
-/// Whether the kind has always-written fields. Custom resources and Quilt's own kinds have only the fields that a
-/// client wrote.
+/// Whether the kind has always-written fields. Custom resources and this project's own kinds (the group `quilt.sh`)
+/// have only the fields that a client wrote.
 fn applies(kind: &Kind) -> bool {
     kind.origin == Origin::BuiltIn && kind.group != "quilt.sh"
 }
@@ -35,13 +36,13 @@ fn applies(kind: &Kind) -> bool {
 enum Section {
     Root,
     Spec,
-    /// The status, which components write. Kubernetes does not validate its fields.
+    /// The status, which controllers and nodes write. Kubernetes does not validate its fields.
     Status,
 }
 
 impl Section {
-    /// Returns the section to which `field`, a field within this section, belongs. `None` for the type and the
-    /// metadata, where nothing is always written.
+    /// Returns the section to which `field`, a field within this section, belongs. `None` for `apiVersion`, `kind` and
+    /// `metadata`, where nothing is always written.
     fn of_field(self, field: &Field) -> Option<Self> {
         match (self, &*field.name) {
             (Self::Root, "apiVersion" | "kind" | "metadata") => None,

@@ -1,10 +1,11 @@
 //! Conversion between the version in which an object is served and the one in which it is stored.
 //!
 //! Events of `events.k8s.io` are stored as core Events, and `autoscaling/v1` autoscalers as `autoscaling/v2`. Other
-//! built-in kinds are stored as served. Values for which `autoscaling/v1` has no field are in annotations, as upstream.
+//! built-in kinds are stored as served. Values for which `autoscaling/v1` has no field are in annotations, as in
+//! Kubernetes.
 //!
-//! A custom resource may be stored in any version of its definition. With the strategy `None` only its `apiVersion` changes, and
-//! fields that the other version does not have are lost. With `Webhook`, the kind's
+//! A custom resource may be stored in any version of its CustomResourceDefinition. With the conversion strategy `None`
+//! only its `apiVersion` changes, and fields that the other version does not have are lost. With `Webhook`, the kind's
 //! [`Converter`](crate::kinds::crd::Converter) must already have the webhook's answer; otherwise the conversion fails
 //! with [`Unconverted`].
 
@@ -104,8 +105,8 @@ fn to_version(kind: &Kind, object: &mut Value, to: &str, purpose: Purpose) -> Re
     Ok(())
 }
 
-/// Prunes and defaults a custom resource by the schema of the version in which it is stored. This precedes every
-/// conversion.
+/// Prunes and defaults a custom resource by the schema of the version in which it is stored. This has to happen before
+/// a stored object is sent to a conversion webhook.
 pub fn as_stored(kind: &Kind, object: &mut Value) {
     let stored = field::text(object, &["apiVersion"]).and_then(|stored| kind.versions.get(stored));
     if let Some(version) = stored {

@@ -50,7 +50,7 @@ pub struct Decoded {
     pub warnings: Vec<FieldWarning>,
 }
 
-/// Decodes protobuf if the body starts with its magic bytes, else JSON.
+/// Decodes the body as protobuf if it starts with Kubernetes' magic bytes `k8s\0`, and otherwise as JSON.
 pub fn any<'a>(
     registry: &Registry,
     target: impl Into<Target<'a>>,

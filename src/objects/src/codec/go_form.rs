@@ -2,7 +2,8 @@
 //! with the zeros of required fields, and with resource quantities in whole thousandths. Clients' JSON patches and
 //! output templates rely on these fields.
 //!
-//! Fields that Go writes as `null` stay absent, because agents of earlier releases cannot read such nulls.
+//! Fields that Go writes as `null` stay absent, because earlier releases of the agent, Quilt's counterpart of the
+//! kubelet, cannot read such nulls.
 
 use quilt_values::field;
 use quilt_values::quantity::Quantity;
@@ -15,8 +16,8 @@ use crate::kinds::{Kind, Origin, pod_spec};
 /// Adds the fields that Go would write to an object of a built-in kind, and rounds its resource amounts. Idempotent.
 pub(crate) fn fill(kind: &Kind, object: &mut Value) {
     if kind.origin == Origin::BuiltIn && kind.group != "quilt.sh" {
-        // Do not round the quantities of two groups, as in Kubernetes: those of devices are not resource lists, and the
-        // overhead of a RuntimeClass is left as it is.
+        // Do not round the quantities of two groups, as in Kubernetes: the quantities of devices (`resource.k8s.io`)
+        // are not resource lists, and the overhead of a RuntimeClass (`node.k8s.io`) is left as it is.
         let rounds = !["resource.k8s.io", "node.k8s.io"].contains(&&*kind.group);
         fill_value(kind.node(), object, rounds);
     }

@@ -3,7 +3,10 @@
 //!
 //! A field is written if the JSON has it, zero or not, so pointers in Go are set exactly as they would be by the JSON.
 //! Fields come in the order of their names. An embedded message is written once for each of its fields, and decoders
-//! merge those. The input is JSON as [`quilt_values::scan`] reads it.
+//! merge those. The input must be JSON without white space, as it is stored, because [`quilt_values::scan`] reads it.
+//!
+//! An *envelope* is the wrapper around a protobuf body in Kubernetes: the bytes `k8s\0`, then a `runtime.Unknown`
+//! message with the object's type and its encoded bytes.
 
 use base64::Engine as _;
 use quilt_values::duration;

@@ -43,8 +43,8 @@ pub fn nulls(schema: &Structural, value: &mut Value) {
     }
 }
 
-/// Removes unknown fields from the defaults in `schema`. New definitions with such defaults are refused, but earlier
-/// releases have stored them.
+/// Removes unknown fields from the defaults in `schema`. New CustomResourceDefinitions with such defaults are refused,
+/// but earlier releases of quiltd have stored them.
 pub(crate) fn defaults(schema: &mut Structural) {
     if let Some(mut default) = schema.default.take() {
         prune_value(schema, &mut default);

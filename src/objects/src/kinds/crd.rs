@@ -30,8 +30,8 @@ pub struct Version {
     /// The warning of a deprecated version.
     pub deprecation: Option<String>,
     pub conversion: Conversion,
-    /// The version's CEL rules, compiled when the first object is checked. They are `Any` because their type belongs to
-    /// a higher layer.
+    /// The version's CEL rules, compiled when the first object is checked. They are `Any` because their type is in the
+    /// module `rules`, which this module must not import.
     pub(crate) rules: OnceLock<Box<dyn Any + Send + Sync>>,
     /// The definition is being deleted, so no new objects may be created.
     pub is_terminating: bool,

@@ -2,7 +2,8 @@
 
 use crate::kinds::Kind;
 
-/// Group, kind, and the path of the spec. The Pod's metadata is beside it.
+/// The group and name of each kind, and the path of its Pod spec. The object that contains that `spec` also contains
+/// the Pod's `metadata`.
 pub(crate) const PATHS: [(&str, &str, &[&str]); 9] = [
     ("", "Pod", &["spec"]),
     ("", "PodTemplate", &["template", "spec"]),

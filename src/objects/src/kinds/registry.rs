@@ -1,4 +1,7 @@
-//! The registry of built-in kinds: the checked-in table, parsed once, with lookups for routing, discovery and decoding.
+//! The registry of built-in kinds: lookups for routing, discovery and decoding.
+//!
+//! It is parsed once from *tables*: text files in the crate's directory `kinds/` that describe the kinds and their
+//! types.
 
 mod text;
 
@@ -10,7 +13,8 @@ use crate::kinds::{Kind, Target};
 
 pub use text::TableError;
 
-/// The tables generated from Kubernetes, and those of Quilt's own kinds. Types may refer to each other in any order.
+/// The tables generated from Kubernetes 1.36, and those of the groups `quilt.sh` and `metrics.k8s.io`. Types may refer
+/// to each other in any order.
 const TABLES: &[&str] = &[
     include_str!("../../kinds/v1.36.types"),
     include_str!("../../kinds/v1.36.kinds"),

@@ -1,7 +1,8 @@
-//! The types of the kinds table: the fields of objects, their JSON and protobuf forms, and how they merge.
+//! The types of API objects: their fields, their JSON and protobuf (*wire*) forms, and how they merge.
 //!
 //! A [`Schema`] is an arena of [`Type`]s, and a [`Node`] is a position in it. Built-in kinds share one schema from the
-//! checked-in table; a custom resource has its own, built at run time from its structural schema.
+//! *table*, a checked-in text that describes them; a custom resource has its own, built at run time from its structural
+//! schema.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;

@@ -18,7 +18,8 @@ const CLASSES_MAX: usize = 64;
 pub(crate) struct Alphabet {
     /// The first character of each range, in order, and the range's representative. Empty if no character is replaced.
     ranges: Vec<(char, char)>,
-    /// The size of the original classes. The time to reduce them is proportional to it.
+    /// The memory that the ranges of the pattern's original character classes take. The time that `reduce` needs is
+    /// proportional to this size.
     pub(crate) bytes: usize,
 }
 

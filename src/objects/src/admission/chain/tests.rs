@@ -112,7 +112,8 @@ fn fetch(reviews: &Reviews) -> Result<(), Unanswered> {
     fetched
 }
 
-/// Admits a new Pod as callers do. Returns it with the charged quotas.
+/// Admits a new Pod as the chain's callers do: fetches the reviewer's missing answers and tries again. Returns the Pod
+/// with the charged quotas.
 fn admit_reviewed(
     objects: &mut Objects,
     author: Author<'_>,

@@ -12,8 +12,8 @@ use crate::rules::cel::policy::{
 /// Answers the access checks that expressions make through the CEL variable `authorizer`.
 pub type Authorize<'a> = &'a dyn Fn(&AccessCheck) -> Decision;
 
-/// A compiled expression, or its compilation error. An earlier release may have stored the expression without checking
-/// it.
+/// A compiled expression, or its compilation error. An earlier release of quiltd may have stored the expression without
+/// checking it.
 pub(super) type Program = Result<Compiled, String>;
 
 pub(super) fn compile(environment: &Environment, text: &str, output: Output) -> Program {

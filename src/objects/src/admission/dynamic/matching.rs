@@ -71,8 +71,8 @@ fn lists(patterns: &[String], word: &str) -> bool {
 impl Criteria {
     /// Reads `spec`, whose rules are in `field`.
     pub(super) fn read(spec: &Value, field: &str) -> Self {
-        // An earlier release may have stored an invalid selector. Such a selector matches everything, so that it
-        // exempts no object.
+        // An earlier release of quiltd may have stored an invalid selector. Such a selector matches everything, so that
+        // it exempts no object.
         let selector = |field| {
             let read = field::get(spec, &[field]).and_then(|selector| LabelSelector::from_object(Some(selector)).ok());
             read.unwrap_or_else(LabelSelector::everything)
@@ -109,7 +109,8 @@ impl Criteria {
             && (self.objects.is_everything() || is_selected(&request.object) || is_selected(&request.old))
     }
 
-    /// Whether [`Self::version`] depends on the other versions of the resource.
+    /// Whether the result of [`Self::version`] depends on its argument `others`, the other API versions of the
+    /// resource.
     #[must_use]
     pub fn needs_versions(&self, request: &AdmissionRequest) -> bool {
         self.is_equivalent && (!self.excluded.is_empty() || self.version(request, &[]).is_none())

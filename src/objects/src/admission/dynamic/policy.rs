@@ -71,7 +71,7 @@ pub struct Binding {
 pub struct Parameters<'a> {
     /// Empty for a cluster-scoped kind.
     pub namespace: &'a str,
-    /// Empty if the selector decides.
+    /// The name of the one parameter object. Empty if `selector` chooses the objects.
     pub name: &'a str,
     pub selector: LabelSelector,
 }

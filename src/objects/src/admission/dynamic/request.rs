@@ -82,7 +82,8 @@ impl AdmissionRequest {
         if self.is_nameless { "" } else { &self.question.name }
     }
 
-    /// Whether the objects are of the resource's own kind, and so differ between its versions.
+    /// Whether `object` and `old` are of the resource's own kind, and so differ between its API versions. False for a
+    /// subresource with another kind of body, such as a Scale.
     #[must_use]
     pub fn has_own_kind(&self) -> bool {
         self.version.subresource(&self.question.subresource).is_none_or(|body| body.kind.kind == self.version.kind)

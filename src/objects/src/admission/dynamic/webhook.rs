@@ -152,7 +152,8 @@ impl Webhook {
         }
     }
 
-    /// Whether the response is checked as `v1` demands. Webhooks of `v1beta1` need not repeat the type and the uid.
+    /// Whether the response is checked as version `v1` of `AdmissionReview` demands. A response in `v1beta1` need not
+    /// repeat the request's `apiVersion`, `kind` and uid.
     fn is_strict(&self) -> bool {
         self.review_version.as_deref() == Some("v1")
     }

@@ -1,5 +1,8 @@
 //! The checks of the Pod Security Standards (`baseline` and `restricted`), with the messages that Kubernetes gives.
+//!
 //! Each check is a function that returns a Pod's violation, if any, and [`CHECKS`] says when it applies.
+//!
+//! A *minor version* is the `x` of Kubernetes `v1.x`. A namespace's labels choose the version whose checks apply.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -418,8 +421,8 @@ fn host_process(pod: &Pod<'_>) -> Option<Violation> {
     Some(Violation { reason: "hostProcess", detail })
 }
 
-/// Refuses inline volumes of Quilt's own CSI driver, which could name the directory of any claim on the node.
-/// Kubernetes has no such check.
+/// Refuses inline volumes of Quilt's own CSI driver, which could name the directory of any PersistentVolumeClaim on the
+/// node. Kubernetes has no such check.
 fn unclaimed_volumes(pod: &Pod<'_>) -> Option<Violation> {
     let volumes = pod.volumes_with(|volume| field::text(volume, &["csi", "driver"]) == Some(LOCAL_VOLUMES));
     let detail = format!("{} must use a claim, not the driver {LOCAL_VOLUMES}", list("volume", &volumes)?);

@@ -68,7 +68,8 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Reads the labels of a namespace. An invalid level means `restricted` for `enforce`, and nothing for the other modes.
+    /// Reads the labels of a namespace. An invalid level means `restricted` for `enforce`, and `privileged`, which
+    /// allows every Pod, for the other modes.
     pub fn read<'a>(label: impl Fn(&str) -> Option<&'a str>) -> Self {
         let mut errors = Vec::new();
         let mut refuse = |name: &str, text: &str, why: &str| {

@@ -14,7 +14,8 @@ use super::PatchError;
 
 /// Maximum number of operations in one patch, as in Kubernetes.
 pub const MAX_OPERATIONS: usize = 10_000;
-/// Maximum number of values that the copies and moves of one patch may touch: eight full-size bodies.
+/// Maximum number of values that the copies and moves of one patch may touch: eight times the limit for the values in
+/// one request body.
 const MAX_TOUCHED: usize = 8 * MAX_VALUES;
 
 /// Applies a JSON patch: all operations or none.

@@ -218,7 +218,8 @@ struct List<'a> {
     element: Option<Node<'a>>,
     /// Key that identifies items; empty for lists of scalars.
     merge_key: &'a str,
-    /// All keys that identify items in field ownership, including the merge key.
+    /// All keys that identify an item in server-side apply (`x-kubernetes-list-map-keys`), including the merge key.
+    /// Empty if the list declares none.
     keys: Vec<&'a str>,
 }
 
@@ -334,7 +335,9 @@ impl List<'_> {
         places.iter().find(agrees).or_else(|| places.first()).copied()
     }
 
-    /// Puts the items in the order of `patch`, and the others between them in the order of `server`.
+    /// Sorts the merged items. Those in `patch` get its order, and the others go between them in the order of `server`.
+    ///
+    /// Both maps give positions by the identity of an item: `patch` in the patch, and `server` in the live object.
     fn arrange(
         &self,
         merged: Vec<Value>,

@@ -34,8 +34,8 @@ fn deployment(image: &str) -> Value {
     })
 }
 
-/// The creator owns the fields that it sent and the defaults. Structs that are always present in upstream's types are
-/// not owned themselves.
+/// The creator owns the fields that it sent and the defaults. Structs that are always present in Kubernetes' Go types
+/// are not owned themselves.
 #[test]
 fn creators_own_the_same_fields_as_upstream() {
     let object = created(deployments(), deployment("a"), "kubectl-create");
@@ -59,8 +59,8 @@ fn creators_own_the_same_fields_as_upstream() {
     );
 }
 
-/// `kubectl apply`, a change, then `kubectl apply --server-side`: kubectl takes over the fields in its annotation
-/// without a conflict. Other managers get one.
+/// `kubectl apply`, a change, then `kubectl apply --server-side`: kubectl takes over the fields in its last-applied
+/// annotation without a conflict. Other managers get a conflict.
 #[test]
 fn kubectl_switches_from_client_side_to_server_side_apply() {
     let mut first = deployment("a");
@@ -277,8 +277,10 @@ fn controllers_own_status_and_dependents() {
     );
 }
 
-/// A Workload has one *slot* for each of its replicas. `managedFields` names the list of slots but not each slot, since
-/// the largest Workload would otherwise not fit into one object. Stored records that name each slot are replaced.
+/// A Workload, Quilt's own kind that runs replicas of one command, has one *slot* in its status for each replica.
+///
+/// `managedFields` names the list of slots but not each slot, since the largest Workload would otherwise not fit into
+/// one object. Stored records that name each slot are replaced.
 #[test]
 fn records_do_not_grow_with_the_slots_of_a_workload() {
     let workloads = registry().stored("quilt.sh", "workloads").expect("a kind");

@@ -76,8 +76,8 @@ pub(super) fn every_topology() -> OneVersion {
     OneVersion { types, root }
 }
 
-/// A xorshift generator. It is not the shared `Rng`, because the recorded regressions of the property tests depend on
-/// this sequence.
+/// A xorshift generator. Other tests use `quilt_test_support::Rng`, but the seeds in `proptest-regressions` reproduce
+/// their failures only with this generator.
 pub(super) struct Random(u64);
 
 impl Random {

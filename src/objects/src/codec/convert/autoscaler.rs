@@ -11,7 +11,10 @@ const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 
-/// The [shape](go_struct) of [`CURRENT_METRICS`].
+/// The fields of the JSON in the annotation [`CURRENT_METRICS`], in the order in which Kubernetes writes them.
+///
+/// This is a [shape](go_struct): braces hold the nested fields of the name before them, and `=` gives the value that is
+/// written if the field is absent.
 const CURRENT_SHAPE: &str = r#"type object { target { kind name apiVersion } metricName currentValue selector averageValue }
     pods { metricName currentAverageValue selector } resource { name currentAverageUtilization currentAverageValue="0" }
     containerResource { name currentAverageUtilization currentAverageValue="0" container }

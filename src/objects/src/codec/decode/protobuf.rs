@@ -1,5 +1,5 @@
 //! Decodes protobuf bodies of built-in kinds into JSON values: first the `k8s\0` envelope, then the message, by the
-//! field numbers in the kinds table.
+//! field numbers in the generated table of those kinds.
 //!
 //! The zero-value rule: Go always writes fields that are not pointers, zero or not, and pointers only if set. So a zero in a
 //! pointer field was set on purpose and is kept. Any other zero is dropped if JSON would omit it.
@@ -451,7 +451,7 @@ impl MessageDecoder<'_> {
     }
 }
 
-/// The fields of a small message that has its own JSON form.
+/// The fields of a small message that JSON writes as one value instead of an object, such as a Quantity or a Time.
 struct Parts<'a> {
     fields: Vec<(u32, Content<'a>)>,
 }

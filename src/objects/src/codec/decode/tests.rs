@@ -133,7 +133,8 @@ fn reported_paths_are_short() {
     assert!(matches!(strict, Err(DecodeError::Strict { problems, .. }) if problems.len() == 2));
 }
 
-/// An absent type is added, another type refused; DeleteOptions may have any group's version.
+/// A missing `apiVersion` and `kind` are added, and those of another type are refused. `DeleteOptions` may have the
+/// version of any group.
 #[test]
 fn type_names_are_added_and_checked() {
     let object = decode("", "pods", &json!({"metadata": {"name": "a"}})).expect("accepted").object;
@@ -153,7 +154,8 @@ fn type_names_are_added_and_checked() {
     assert_eq!(decoded.object["gracePeriodSeconds"], 0);
 }
 
-/// Null is absent; zeros that Go would omit are dropped, those of pointers are kept; special values get their canonical form.
+/// Nulls are dropped, and so are zeros that Go would omit. Zeros in pointer fields are kept. Quantities and times get
+/// their canonical form.
 #[test]
 fn values_are_normalised() {
     let body = json!({
@@ -188,7 +190,7 @@ fn values_are_normalised() {
     assert_eq!(lease["spec"], json!({"renewTime": "2026-01-02T02:04:05.500000Z", "leaseDurationSeconds": 0}));
 }
 
-/// Unknown fields are kept as sent in a Workload's spec, and dropped from its status.
+/// Unknown fields are kept as sent in the spec of a Workload (Quilt's own kind), and dropped from its status.
 #[test]
 fn workload_keeps_unknown_spec_fields() {
     let body = json!({"spec": {"name": "w", "replicas": 1, "command": ["x"], "mine": {"a": null}, "strict": false}, "status": {"x": 1}});

@@ -44,7 +44,8 @@ impl Scale {
         value.as_str().map(Some).ok_or_else(|| wrong_type(path, value, "string"))
     }
 
-    /// Adds an error for each value that the subresource could not read.
+    /// Adds an error for each value that the subresource could not read, and for each number of replicas that is out of
+    /// range. A write of only the status skips `spec_replicas`.
     pub(crate) fn check(&self, object: &Value, part: WrittenPart, errors: &mut Vec<FieldError>) {
         if part == WrittenPart::All {
             self.check_replicas(&self.spec_replicas, object, errors);

@@ -1,4 +1,4 @@
-//! [`Structural`]: the schema of a custom resource, parsed once from its definition.
+//! [`Structural`]: the schema of a custom resource, parsed once from its CustomResourceDefinition (the *definition*).
 //!
 //! Parsing accepts every document that decodes as a `JSONSchemaProps`, so that a stored definition can always be read.
 //! Whether its schema is valid is checked when it is written.

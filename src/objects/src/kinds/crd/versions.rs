@@ -69,7 +69,7 @@ pub enum Purpose {
 pub trait Converter: fmt::Debug + Send + Sync {
     /// Returns `object` in the version `to`, such as `example.com/v1`.
     ///
-    /// Returns `None` if the webhook has not been asked yet, or if it cannot convert the object. The caller then
-    /// abandons its operation, and starts it again once the webhook has answered.
+    /// Returns `None` if the webhook has not been asked yet, or if it cannot convert the object. In the first case the
+    /// converter notes the missing conversion, and the operation is started again once the webhook has answered.
     fn convert(&self, object: &Value, to: &str, purpose: Purpose) -> Option<Value>;
 }

@@ -19,8 +19,8 @@ fn lookups_find_the_same_kind() {
     assert_eq!(field.name, "gpu_ids");
 }
 
-/// The table has all stable resources and subresources of Kubernetes 1.36, and three of `quilt.sh` and
-/// `metrics.k8s.io`.
+/// The table has all stable resources and subresources of Kubernetes 1.36, and three more resources in the groups
+/// `quilt.sh` and `metrics.k8s.io`.
 #[test]
 fn all_stable_resources_are_served() {
     let (own, upstream): (Vec<_>, Vec<_>) =
@@ -89,7 +89,9 @@ fn bodies_are_found() {
     assert_eq!(registry().delete_options().kind, "DeleteOptions");
 }
 
-/// Every selectable field exists in the kind's type, every list and subresource kind has a type or is an options kind of a connect call.
+/// Every selectable field exists in the kind's type, and exactly the kinds that can be listed have a list kind.
+///
+/// The body of each subresource has a type, unless it is an options kind such as `PodExecOptions`.
 #[test]
 fn the_table_is_consistent() {
     for kind in registry().kinds() {

@@ -1,5 +1,8 @@
 //! Evaluates calls of CEL functions: conversions, parts of times, regular expressions, and the functions of the types
-//! that Kubernetes adds. The functions of strings and lists are in `text` and `lists`.
+//! that Kubernetes adds.
+//!
+//! Those added types, such as quantities, URLs and IP addresses, are the *special* types. The functions of strings and
+//! lists are in the modules `text` and `lists`.
 //!
 //! The `Meter` limits an evaluation. It counts the cost that Kubernetes defines, any further work, and memory.
 

@@ -1,5 +1,8 @@
-//! The type checker of CEL: turns a syntax tree into a program. It finds all errors of an expression, with the messages
-//! that Kubernetes gives.
+//! The type checker of CEL: turns a syntax tree into a program. It reports up to `ERRORS_MAX` errors of an expression,
+//! with the messages that Kubernetes gives.
+//!
+//! A `Type::Unknown` is a type variable, such as the type of the items of `[]`, which `Unknowns` infers by unification.
+//! A *pattern* is a regular expression.
 
 use std::sync::Arc;
 

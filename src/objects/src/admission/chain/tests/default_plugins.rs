@@ -1,5 +1,7 @@
 //! Tests of Kubernetes' default admission plugins: what objects get from the storage, ingress and runtime classes of
-//! their cluster, and what those classes refuse. The plugins apply from `Rules::LEVEL_2` on.
+//! their cluster, and what those classes refuse.
+//!
+//! `Rules` numbers the successive sets of defaults and validation rules. The plugins apply from `Rules::LEVEL_2` on.
 
 use super::*;
 
