@@ -23,7 +23,7 @@ pub const FLOATING_ADDRESS: &str = "docs/operate/floating-address.md";
 pub const BUG_REPORT: &str = "docs/operate/bug-report.md";
 pub const DELETED_NAMESPACE: &str = "docs/operate/undo.md#..undo-a-command";
 
-/// A line that begins with one of these words is a command.
+/// A line counts as a command if it begins with one of these words and has arguments.
 const COMMANDS: &[&str] =
     &["$", "quiltd", "kubectl", "curl", "cargo", "export", "sudo", "apt-get", "systemctl", "kill", "scp", "ssh"];
 
@@ -265,7 +265,8 @@ fn has_ssh_reading_stdin(line: &str) -> bool {
 fn is_command(line: &str) -> bool {
     let mut words = line.split_whitespace();
     let Some(first) = words.next() else { return false };
-    // A program's name alone or before a column is not a command, since tables and directory listings have such lines.
+    // A program's name is not a command if it stands alone or its line has two spaces in a row, since tables and
+    // directory listings have such lines.
     let has_arguments = words.next().is_some() && !line.trim_start().contains("  ");
 
     first.starts_with("./") || (COMMANDS.contains(&first) && has_arguments)

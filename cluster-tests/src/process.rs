@@ -52,8 +52,11 @@ pub struct Process {
     child: Option<Child>,
 }
 
-/// Keeps a quiltd from using the variables and the files in `/etc/quiltd` that are meant for the services of this host.
-/// With them it would take their ports, run their add-ons, and write into their directories.
+/// Keeps a `quiltd` of a test from reading this host's files in `/etc/quiltd`, and from inheriting any `QUILTD_`
+/// variable but `QUILTD_LOG` and `QUILTD_ROOT`.
+///
+/// Those settings are meant for the services that are installed on this host. A test that used them would take the
+/// services' ports, run their add-ons, and write into their directories.
 pub(crate) fn ignore_host_settings(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         if name.as_encoded_bytes().starts_with(b"QUILTD_") && name != "QUILTD_LOG" && name != "QUILTD_ROOT" {

@@ -214,8 +214,8 @@ impl Proxy {
     async fn forward(self, stream: TcpStream, peer: SocketAddr, rng: Rng) {
         let Self { at, dialling, to, target, links, owners, .. } = self;
 
-        // Replicas dial a dead replica all the time, and finding the dialler is expensive. Without a fault on any link,
-        // the connection is reset whichever replica has dialled, so the lookup is skipped.
+        // Replicas dial a dead replica all the time, and finding the dialler is expensive. If no link of the dead
+        // replica is cut or delayed, the connection is reset whichever replica has dialled, so the lookup is skipped.
         let is_dead = matches!(to, Place::Replica(id) if !owners.processes().contains_key(&id));
         if matches!(dialling, Dialling::Replicas) && is_dead && links.are_open(to) {
             return carry::reset(&stream);

@@ -3,7 +3,8 @@
 //!
 //! The shell is strict: a failing command, an unset variable or a broken pipe ends the page, and its line is reported.
 //! It has its own home and working directory, and none of the environment of the test. Hosts in the pages are
-//! directories with their own `/etc`, `/var/lib` and `/usr/local/bin`, see the programs in `cluster-tests/stand-ins`.
+//! directories with their own `/etc`, `/var/lib` and `/usr/local/bin`. The *stand-ins* are the scripts in
+//! `cluster-tests/stand-ins`, which replace programs such as `ssh` and `systemctl`.
 
 use std::env::var_os;
 use std::fmt::Write;
@@ -31,7 +32,7 @@ const BLOCK_LIMIT: Duration = Duration::from_secs(240);
 /// How long a command in a terminal may take to stop.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
-/// The cluster of `one-machine.md`, for pages that use it without starting one.
+/// The command that starts the cluster of `docs/start/one-machine.md`, for pages that use it without starting it.
 const DEV_CLUSTER: &str = "./scripts/dev --dir /tmp/quilt --restart\n";
 
 /// The number of simulated hosts.
@@ -71,7 +72,7 @@ pub struct Reader {
     terminals: Vec<OpenTerminal>,
     /// The number of blocks that have been typed into the shell.
     steps: usize,
-    /// The FIFO that is the standard input of all terminals. Closing it ends their commands.
+    /// The FIFO that is the standard input of all terminals. Closing it stops every `quiltd` that runs in a terminal.
     _hold: File,
 }
 
@@ -119,7 +120,7 @@ pub async fn follow(page: &Page) -> Result<Read> {
     }
 }
 
-/// The result of a page.
+/// The output and the directory of a page whose commands have all succeeded.
 #[derive(Debug)]
 pub struct Read {
     directory: Option<TempDir>,
@@ -165,7 +166,8 @@ impl Reader {
 
         let kubectl = which(&binary::kubectl()?)?;
         symlink(&kubectl, root.join("bin/kubectl"))?;
-        // `/tmp/quilt/env` provides its own quiltd. A page that does not use that file assumes an installed quiltd.
+        // `quiltd dev` writes the script `/tmp/quilt/env`, which puts a `quiltd` on the PATH. A page that does not
+        // source that script assumes an installed `quiltd`.
         if !mentions(page, "/tmp/quilt/env") {
             symlink(&quiltd, root.join("bin/quiltd"))?;
         }
@@ -322,7 +324,7 @@ impl Reader {
         Ok(read(&output))
     }
 
-    /// Reads the ports of the replicas that `quiltd dev` has started. Its first line names its directory.
+    /// Reads the ports of the replicas that `quiltd dev` has started. A line of its output names its directory.
     fn learn_ports(&mut self, terminal_output: &str) -> Result<()> {
         let directory =
             terminal_output.lines().find_map(|line| line.split_once("; data in ")).context("dev names no directory")?.1;
@@ -342,7 +344,8 @@ impl Reader {
         (1..=HOSTS).map(log).filter(|path| path.exists()).collect()
     }
 
-    /// Returns the pids of the hosts' services, and of the proxies that kubectl has started.
+    /// Returns the pids of the hosts' services, and of the local API proxies that `quiltd` has started while it ran as
+    /// kubectl's credential plugin.
     fn services(&self) -> Vec<u32> {
         let root = &self.places.root;
         let states = |host| ["quiltd", "quiltd-agent"].map(|unit| root.join(format!("hosts/{host}/run/{unit}.pid")));

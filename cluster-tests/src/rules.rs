@@ -1,20 +1,24 @@
-//! The rules that adapt a page's commands to a test. There are few, and they skip no command: a command without a rule
+//! The rules that adapt the commands on a page of the manual, so that a test can run them. A command without a rule
 //! runs unchanged.
+//!
+//! A *block* is a fenced `sh` block of the page. The blocks are typed into one shell. A *terminal* is a background
+//! process with an output file of its own.
 //!
 //! | on the page | in the test |
 //! |---|---|
-//! | `./scripts/dev ARGS` | the script with a cargo that compiles nothing, or `quiltd dev ARGS` if the tests were built in another directory |
-//! | either, and `quiltd dev`, without ports | with free ports, which replace `127.0.0.1:6443`, `:6444`, … |
+//! | `./scripts/dev ARGS` | the script with a cargo that compiles nothing, or `quiltd dev ARGS` (see `Places::clone`) |
+//! | `./scripts/dev` or `quiltd dev` without ports | with free ports, which replace `127.0.0.1:6443`, `:6444`, … |
 //! | `./scripts/chaos ARGS` | the built `chaos ARGS` |
 //! | `./scripts/test` | nothing, since it runs this test |
 //! | `cargo xtask ARGS` | the built `xtask ARGS --help`, which checks the arguments |
 //! | `cargo build`, `cargo test` | nothing is compiled, and `target/release/quiltd` is the built one |
 //! | `/tmp/quilt`, `/var/lib/`, `/usr/local/bin/`, `/etc/quilt`, `/etc/systemd/` | below the test's directory |
 //! | hosts `10.0.0.N` | `127.x.y.N` with the test's own x.y |
-//! | `ssh`, `scp`, and `systemctl`, `journalctl` on a host | the programs in `cluster-tests/stand-ins`, for which a host is a directory |
+//! | `ssh`, `scp`, `systemctl`, `journalctl` | the scripts in `cluster-tests/stand-ins`; a host is a directory |
 //! | a command that runs until it is stopped | in a terminal of its own |
 //!
-//! A page with containers runs on [`Hosts`](crate::hosts::Hosts), where only the scripts are replaced: see [`on_hosts`].
+//! A page with containers runs on [`Hosts`](crate::hosts::Hosts), simulated machines in Linux namespaces. There only
+//! the scripts are replaced: see [`on_hosts`].
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -23,7 +27,7 @@ use anyhow::{Result, bail, ensure};
 
 use crate::pages::{Block, Page};
 
-/// The first ports of `quiltd dev`, as in the pages.
+/// The ports of the first replica of `quiltd dev`, as the pages show them. Each further replica has the next ports.
 const API_PORT: u16 = 6443;
 const HTTP_PORT: u16 = 8080;
 
@@ -44,7 +48,8 @@ pub struct Places {
     pub xtask: PathBuf,
     /// The program `chaos`, which is built beside `quiltd`.
     pub chaos: PathBuf,
-    /// The clone of the repository, if its scripts would use the programs that were built for this run.
+    /// The clone of the repository, if its scripts would use the programs that were built for this run. If this is
+    /// `None`, `quiltd dev` runs in place of `./scripts/dev`.
     pub clone: Option<PathBuf>,
     /// The first three bytes of the hosts' addresses.
     pub network: String,
@@ -72,7 +77,7 @@ pub struct Terminal {
     pub awaits: Awaits,
 }
 
-/// What a reader waits for before the next command.
+/// What the test waits for after it has started a command in a terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Awaits {
     /// Nothing, since the next commands do their own waiting.

@@ -1,5 +1,7 @@
-//! [`Canary`]: measures how long a host starved the replicas of CPU and disk time. Time limits are extended by that, so
-//! that a busy host fails no run, and a control plane that hangs on an idle host is still detected.
+//! [`Canary`]: measures how long a host starved the replicas of CPU and disk time. That time is called *withheld*.
+//!
+//! Tests extend their time limits by the withheld time. So a busy host fails no test, and a control plane that hangs on
+//! an idle host is still detected.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
@@ -26,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// A host that withholds CPU or disk time for this long may cause one more election.
 const DELAY_PER_ELECTION: Duration = Duration::from_secs(2);
 
-/// The largest factor by which a shared CPU extends a time limit.
+/// The largest factor by which a shared CPU extends the time limit of an operation that normally takes a moment.
 const SHORT_FACTOR_MAX: u32 = 32;
 /// The largest factor by which a shared CPU extends a long time limit.
 const LONG_FACTOR_MAX: u32 = 4;
@@ -50,13 +52,15 @@ impl Display for Withheld {
 }
 
 impl Withheld {
-    /// The largest total factor by which a long time limit is extended. A stalled disk adds a factor of four to that of
-    /// the CPU.
+    /// The largest total factor by which a long time limit is extended. A stalled disk multiplies the CPU's factor by
+    /// at most four.
     pub(crate) const LONG_FACTOR_TOTAL: u32 = LONG_FACTOR_MAX * 4;
 
-    /// Estimates how long `elapsed` would have been on an idle host. Processes that waited three times as long as they
-    /// ran were four times slower. `factor_max` limits that factor, so that a hang is detected even on the busiest
-    /// host.
+    /// Estimates how long `elapsed` would have been on an idle host.
+    ///
+    /// The disk's delay is subtracted first, but at most three quarters of `elapsed`. The rest is divided by the CPU's
+    /// slowdown: processes that waited three times as long as they ran were four times slower. `factor_max` limits that
+    /// slowdown, so that a hang is detected even on the busiest host.
     pub(crate) fn on_idle_host(self, elapsed: Duration, factor_max: u32) -> Duration {
         let slower = (self.ran + self.waited).as_secs_f64() / self.ran.as_secs_f64().max(1e-3);
         let left = elapsed.saturating_sub(self.disk).max(elapsed / 4);

@@ -1,5 +1,8 @@
-//! Clients of the Quilt API. [`Tenant`] uses one of its clusters as the owner does, and [`Node`] lets a test act as the
-//! agent of a node in that cluster.
+//! Clients of the Quilt API, quiltd's own REST API. [`Tenant`] acts as the owner of one cluster, and [`Node`] lets a
+//! test act as the agent of a node in that cluster.
+//!
+//! A *workload* runs a number of copies of one command. A *placement* is one of those copies, which Kubernetes calls a
+//! Pod.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -118,7 +121,7 @@ impl Tenant {
         Ok(Node { tenant: self, token: text(&joined["node_token"]), id: text(&joined["node"]["id"]), joined })
     }
 
-    /// Registers a node with a token of its own.
+    /// Creates a join token, and registers a node with it.
     pub async fn register(&self, name: &str) -> Result<Node<'_>> {
         self.register_with(&self.create_join_token(&json!({})).await?, &registration(name)).await
     }

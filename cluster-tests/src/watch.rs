@@ -13,7 +13,7 @@ use crate::wait::LIMIT;
 
 #[derive(Debug, Clone)]
 pub struct Event {
-    /// `ADDED`, `MODIFIED`, `DELETED`.
+    /// The event's `type`: `ADDED`, `MODIFIED`, `DELETED` or `ERROR`.
     pub kind: String,
     pub object: Value,
 }

@@ -1,5 +1,7 @@
-//! Checks the answers to lists. Each must return the state at its revision, as the *replay* has reconstructed it from
-//! watches, completely and in order. All pages of a list must have the same revision.
+//! Checks the answers to lists. Each list must return the state at its revision, completely and in order. All pages of
+//! a list must have the same revision.
+//!
+//! The correct state comes from the *replay*: the sequence of all changes, reconstructed from what watches showed.
 
 use std::collections::BTreeMap;
 
@@ -82,7 +84,7 @@ pub(super) fn check(history: &History, replay: &Replay, findings: &mut Findings)
         }
 
         let ends_early = !*more && wanted.len() > items.len();
-        // With a selector, the last page may claim that there are more.
+        // With a selector, a page may announce another page although no further object matches.
         let promises_too_much = *more && selector.is_none() && wanted.len() == items.len();
         if ends_early || promises_too_much {
             report_missing(history, operation, *collection, *revision, &wanted[items.len()..], findings);

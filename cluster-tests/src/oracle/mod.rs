@@ -1,6 +1,7 @@
-//! The oracle is the consistency checker. It reads a [`History`] and reports which [promises](Promise) of the product
-//! were broken, by which requests, through which replica and at which revision. It knows only what clients saw, and
-//! nothing about the implementation.
+//! The oracle is the consistency checker. It reads a [`History`], the record of clients' requests and watches.
+//!
+//! It reports which [promises](Promise) of quiltd were broken, by which requests, through which replica and at which
+//! revision. It knows only what clients saw, and nothing about the implementation.
 //!
 //! - **Replay.** Every change that any watch without a selector showed, on any replica, goes into one timeline per
 //!   collection. So a watch that loses an event is detected by the other watches, and a write that was acknowledged or
@@ -35,7 +36,7 @@ use crate::history::History;
 use crate::validator;
 use replay::Replay;
 
-/// A bug that is planted into the oracle itself, for the [mutants](crate::mutants).
+/// A bug that is planted into the oracle itself. The module [mutants](crate::mutants) checks that tests catch it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OracleBug {
     None,

@@ -300,10 +300,10 @@ fn find_lowest_place(request: &Request, floor: Floor, own: Floor) -> Option<Floo
     }
 }
 
-/// Computes the floor at a rising time from the answers up to that time.
+/// Computes the floor at a given time from the answers before that time. The given times must not decrease.
 #[derive(Debug, Default)]
 struct FloorTracker {
-    /// The answers that do not count yet, earliest first.
+    /// The answers that arrive too late for the last computed floor, earliest first.
     arriving: BinaryHeap<Reverse<(Micros, Floor)>>,
     floor: Floor,
 }
@@ -334,7 +334,7 @@ struct Deletions {
 
 impl Deletions {
     /// Finds the deletion of each DELETE by the uid in its answer, or by the name if the answer has no uid. Reports a
-    /// DELETE without a deletion, and two with the same.
+    /// DELETE without a deletion, and two DELETEs with the same deletion.
     fn assign(history: &History, replay: &Replay, findings: &mut Findings) -> Self {
         let mut assigned = Self::default();
         let mut made: BTreeMap<(u16, Revision), OperationId> = BTreeMap::new();
@@ -430,7 +430,7 @@ fn find_places(replay: &Replay, operation: &Operation, deletions: &Deletions, fi
                 _ => effects.first().copied(),
             };
 
-            // The module `effects` checks writes without an effect.
+            // If the replay has no change for this write, the module `effects` checks it.
             let Some(revision) = shown.filter(|revision| timeline.changes.contains_key(revision)) else {
                 return Places::Anywhere;
             };
@@ -439,8 +439,8 @@ fn find_places(replay: &Replay, operation: &Operation, deletions: &Deletions, fi
                 check_precondition(timeline, operation, &object.name, revision, Some(*expected), findings);
             }
             check_presence(timeline, operation, &object.name, revision, findings);
-            // Attempts with the same idempotency key share one effect, and only the first attempt must have begun
-            // before that effect.
+            // Attempts with the same idempotency key share one change, and only the first attempt must have begun
+            // before that change.
             Places::Made(revision)
         }
         (request, Outcome::Refused { code, reason }) => find_places_of_refusal(replay, request, *code, reason),

@@ -10,7 +10,7 @@ use crate::history::{Facts, History, Revision};
 
 /// Applies the changes of each cluster in the order of their revisions, and checks the invariants after each.
 pub(super) fn check(history: &History, replay: &Replay, findings: &mut Findings) {
-    // Collections of one virtual cluster begin with the same path.
+    // One control plane serves several clusters. The part of a collection's path before `/api` names its cluster.
     let mut clusters: BTreeMap<&str, Vec<(Revision, &str, &Version)>> = BTreeMap::new();
     for (collection, timeline) in history.collections.iter().zip(replay.timelines()) {
         let Some(cluster) = collection.path.find("/api").map(|at| &collection.path[..at]) else { continue };
@@ -141,8 +141,8 @@ impl ClusterState {
     }
 
     fn update_pod(&mut self, revision: Revision, uid: String, pod: &Pod, findings: &mut Findings) {
-        // Binding removes the annotation `replaces` from a Pod, but the Pod still replaces the Pod that the annotation
-        // named.
+        // `replaces` comes from the annotation `quilt.sh/replaces`, which has the uid of the Pod that this Pod
+        // replaces. Binding removes the annotation, so the value from before the binding is kept.
         let known = self.pods.get(&uid).and_then(|known| known.replaces.clone());
         let replaces = pod.replaces.clone().or(known);
         let before = self.pods.insert(uid, Pod { replaces, ..pod.clone() });
@@ -182,7 +182,7 @@ impl ClusterState {
     fn check_capacity(&self, revision: Revision, node: &str, pod: &Pod, findings: &mut Findings) {
         let Some(limits) = self.nodes.get(node) else { return };
         let bound = || self.pods.iter().filter(|(_, pod)| pod.node.as_deref() == Some(node) && !pod.finished);
-        // A Pod and the one that it replaces count once.
+        // If a Pod and the Pod that it replaces are both on this node, only the new Pod counts.
         let replaced: BTreeSet<&str> = bound().filter_map(|(_, pod)| pod.replaces.as_deref()).collect();
         let counted = bound().filter(|(uid, _)| !replaced.contains(uid.as_str())).map(|(_, pod)| pod);
 

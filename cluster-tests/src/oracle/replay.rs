@@ -1,8 +1,12 @@
-//! [`Replay`]: reconstructs every change of every watched collection from what clients were shown. The oracle's checks
-//! compare single requests and watches with it.
+//! [`Replay`]: reconstructs every change of every watched collection from what clients were shown. The oracle (the
+//! consistency checker) compares requests and watches with it.
+//!
+//! The input is a *history*, the record of clients' requests and watches. In it, a *collection* is a set of objects of
+//! one kind, and a *stream* is one client's watch, which consists of one or more connections.
 //!
 //! A change counts if any watch without a selector showed it, on any replica. So a watch that loses an event is
-//! detected by the other watches. A change that only an answer or a read showed is itself a violation.
+//! detected by the other watches. A change that only an answer or a read showed is itself a violation, if the watches
+//! have passed its revision.
 
 use std::collections::BTreeMap;
 
@@ -22,11 +26,11 @@ pub struct Version {
     pub value: String,
     /// The label `group`.
     pub group: String,
-    /// The fingerprint of the returned object. That of a deletion includes the deletion's revision.
+    /// A fingerprint (hash) of the returned object. The fingerprint of a deletion includes the deletion's revision.
     pub print: u64,
     /// The fields that the invariants of Pods, Nodes and their controllers need.
     pub facts: Option<Facts>,
-    /// Whether a watch has shown this version.
+    /// Whether a watch, or the list with which the timeline begins, has shown this version.
     pub watched: bool,
 }
 
@@ -67,7 +71,7 @@ pub struct Timeline {
     pub tracks: BTreeMap<String, Vec<Version>>,
 }
 
-/// Returns the key by which the product sorts lists: namespace, then name.
+/// Returns the key by which quiltd sorts lists: namespace, then name.
 #[must_use]
 pub fn place(name: &str) -> (&str, &str) {
     name.split_once('/').unwrap_or(("", name))

@@ -40,8 +40,10 @@ fn each_defect_is_detected_by_its_check() {
     }
 }
 
-/// The model's histories pass. They contain everything that matters: writes without an answer that took effect, some of
-/// them late, refusals, pages, resumed watches and transactions.
+/// The histories that `model` generates, which are correct by construction, pass.
+///
+/// They contain everything that matters: writes without an answer that took effect, some of them late, refusals, pages,
+/// resumed watches and transactions.
 #[test]
 fn correct_histories_pass() {
     let mut late = 0;
@@ -174,7 +176,8 @@ impl HistoryBuilder {
         self
     }
 
-    /// Adds an event for an object with these facts. Its uid is its name.
+    /// Adds an event for an object with these `facts`, the fields that the checks of invariants read. The object's uid
+    /// is its name.
     fn fact(&mut self, revision: Revision, name: &str, kind: EventKind, facts: Facts) -> &mut Self {
         let seen = Seen { facts: Some(facts), ..model::version(name, name, revision, "", "") };
         self.event(revision, kind, seen)
@@ -403,7 +406,7 @@ fn tokens_admit_as_many_as_they_say() {
 
     assert_passes(&builder.history);
 
-    // Here all other joins begin only after the refusal.
+    // In the history `early`, all other joins begin only after the refusal.
     for operation in early.operations.iter_mut().filter(|one| matches!(one.request, Request::Join { .. })) {
         operation.invoked += 100;
         operation.returned += 100;
@@ -416,10 +419,11 @@ fn tokens_admit_as_many_as_they_say() {
     assert!(check(&builder.history).found.contains_key("Token"), "three admitted");
 }
 
-/// A join token with a lifetime of sixty seconds lets nodes join in that time, and refuses them afterwards. It is wrong
-/// to let a node join well after the expiry or to refuse one long before it. Near the expiry both answers are correct,
-/// since a clock may be 10 % too fast or too slow. While the control plane acknowledges no writes, its clock may stand
-/// still, which delays the expiry.
+/// A join token with a lifetime of sixty seconds lets nodes join in that time, and refuses them afterwards.
+///
+/// It is wrong to let a node join well after the expiry or to refuse one long before it. Near the expiry both answers
+/// are correct, since the leader's clock may be 10 % too fast or too slow. While the control plane acknowledges no
+/// writes, its clock may stand still, which delays the expiry.
 #[test]
 fn tokens_expire_on_time() {
     const SECOND: Micros = 1_000_000;

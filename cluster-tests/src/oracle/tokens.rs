@@ -1,5 +1,7 @@
 //! Checks join tokens. A token with k uses admits at most k nodes, however many join at once and through whichever
-//! replicas. A token expires by *cluster time*, the replicated clock of the control plane, whatever wall clocks show.
+//! replicas.
+//!
+//! A token expires by *cluster time*, the replicated clock of the control plane, and not by a host's wall clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +23,7 @@ const CLOCK_SKEW_MAX: Micros = 5_000_000;
 /// If no write is acknowledged for longer than this, there may have been no leader. Cluster time may then have stood
 /// still, since a new leader continues from the time of the last log entry.
 const SILENCE_MIN: Micros = 500_000;
-/// How old a token must be for a join to test that the token does not expire too early.
+/// A join counts as a test that its token does not expire too early only if the token is older than this.
 const AGED: Micros = 1_000_000;
 
 /// The earliest and the latest time at which a token expires.
@@ -33,7 +35,7 @@ struct Expiry {
     latest: Micros,
 }
 
-/// Returns the start and the end of each period in which no write was acknowledged.
+/// Returns the start and the end of each period longer than `SILENCE_MIN` in which no write was acknowledged.
 fn find_silences(history: &History) -> Vec<(Micros, Micros)> {
     let answered =
         history.operations.iter().filter(|operation| operation.outcome.succeeded() && operation.request.writes());

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use super::replay::Replay;
 use crate::history::{End, Freshness, History, Line, OperationId, Outcome, Request, Revision};
 
-/// The number of violations that are kept for each check. Further ones are only counted.
+/// The largest number of violations that are kept for each check. Further ones are only counted.
 const REPORTED_MAX: usize = 20;
 
-/// The promises of the product. `docs/operate/chaos.md` lists them.
+/// The guarantees that quiltd gives. `docs/operate/chaos.md` lists them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Promise {
     /// Acknowledged writes are linearizable; a compare-and-set has one winner.
@@ -54,7 +54,7 @@ pub enum Promise {
     G19,
     /// After faults end, everything works again and all replicas become equal.
     G20,
-    /// A request takes effect once. 503 is the answer only if it did not and will not.
+    /// A request takes effect once. It is answered with 503 only if it has had no effect and will have none.
     G21,
     /// A replica reports itself as ready and healthy if and only if it serves.
     G22,
@@ -201,10 +201,10 @@ pub struct Counts {
     pub transactions: u64,
     /// Attempts to register a node with a join token.
     pub joins: u64,
-    /// Joins with a short-lived token that was at least a second old and had not expired.
+    /// Attempts to join with a short-lived token that was over a second old and had certainly not expired.
     #[serde(default)]
     pub lent: u64,
-    /// Joins with an expired token.
+    /// Attempts to join with a token that had certainly expired.
     #[serde(default)]
     pub outlived: u64,
     /// The cases that could not be checked, keyed by reason.

@@ -93,7 +93,8 @@ async fn wait_for_reset_order<'a>(up: &'a Arc<Link>, down: &'a Arc<Link>) -> &'a
     }
 }
 
-/// Waits until the counter of orders that `which` selects changes.
+/// Waits until a test orders a one-time fault, such as a reset, on this link. The link counts the orders for each kind
+/// of fault, and `which` selects the counter.
 async fn wait_for_order(link: &Link, which: impl Fn(&Orders) -> u64) {
     let mut orders = link.orders();
     let before = which(&orders.borrow_and_update());

@@ -69,7 +69,7 @@ pub struct Link {
     orders: watch::Sender<Orders>,
     /// The time at which a link with limited bandwidth will have sent all that it was given.
     busy_until: Mutex<Instant>,
-    /// The total time for which the link was reserved.
+    /// The total time that sending bytes has occupied the link while its bandwidth was limited.
     reserved: Mutex<Duration>,
     /// The number of bytes that pass before one is corrupted. Negative if none is to be corrupted.
     corrupt_in: AtomicI64,
@@ -154,7 +154,7 @@ impl Link {
         }
     }
 
-    /// Returns the total time that the limit of the bandwidth has charged for bytes.
+    /// Returns the total time that sending bytes has occupied the link while its bandwidth was limited.
     #[must_use]
     pub fn reserved(&self) -> Duration {
         *self.reserved.lock().unwrap_or_else(PoisonError::into_inner)

@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-/// The replicas' processes, one of which owns each connection to a peer port.
+/// The replicas' processes. Each connection between replicas was opened by one of them.
 #[derive(Debug, Default)]
 pub struct Owners {
     /// The pid of each replica that has a process, keyed by replica id.

@@ -17,7 +17,7 @@ pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
 }
 
 fn check_transaction(observed: &Observed<'_>, transaction: &Transaction, findings: &mut Findings) {
-    // The watch may have to show only a part, since it has a selector or starts within the transaction.
+    // A watch that has a selector, or that starts within the transaction, may have to show only some of the changes.
     let wanted: Vec<Revision> =
         transaction.revisions.iter().copied().filter(|revision| must_show(observed, *revision)).collect();
     let delivered = observed.changes.iter().filter(|delivered| wanted.contains(&delivered.seen.revision));

@@ -1,6 +1,9 @@
 //! The checks of watches in the oracle (the consistency checker), with one validator in each file. Each compares
 //! recorded connections with the *replay*, which is the oracle's reconstruction of all changes.
 //!
+//! A *stream* is one client's watch, which resumes with a new connection whenever one ends. A *frame* is one line that
+//! a connection delivered: an event, a bookmark or an error.
+//!
 //! A connection is reduced to an [`Observed`]: where it started, what it delivered in order, and which revision it
 //! claims to have reached. An [`Expected`] is the event that the watch's selector makes of a replayed change. Each
 //! validator checks one aspect only, so that its name says what is wrong.
@@ -89,8 +92,8 @@ pub(crate) struct Observed<'a> {
     pub(crate) number: usize,
     pub(crate) connection: &'a Connection,
     pub(crate) timeline: &'a Timeline,
-    /// The revision after which its changes begin: its start, or the end of its initial events. `None` if the initial
-    /// events never ended.
+    /// The revision after which the connection's changes begin: the revision that it asked for, or that of the bookmark
+    /// which ends its initial events. `None` if the initial events never ended.
     pub(crate) from: Option<Revision>,
     /// The highest revision that the connection claims to have reached, by an event or a bookmark.
     pub(crate) upto: Revision,

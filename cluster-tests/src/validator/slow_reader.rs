@@ -1,5 +1,8 @@
-//! The watch check `SlowReader`: a slow reader, or one whose replica was away, gets every event in the end or an error.
-//! It never waits forever.
+//! The watch check `SlowReader`: by the end of a run, every watch must have reached the revision `Stream::awaited`,
+//! even if its client reads slowly or its replica was down for a while.
+//!
+//! The test sets that revision from its last lists, and gives the watches time to catch up. If the client was not a
+//! slow reader, the violation is reported under the name `Silent`.
 
 use super::Observed;
 use crate::history::{Reader, Stream};

@@ -1,12 +1,15 @@
-//! The watch check `WindowHonest`: a watch gets 410 Gone only for a revision that is older than the promised window of
-//! history or belongs to an older *epoch* (the time before an operator recovered the control plane), and gets no other
-//! permanent refusal. If a watch silently starts too late instead, events are missing, which other checks find.
+//! The watch check `WindowHonest`: a watch gets 410 Gone only for a revision that replicas need not keep, and gets no
+//! other permanent refusal.
+//!
+//! Replicas must keep a revision for the time `WINDOW` after the next change, unless it belongs to an older *epoch*. An
+//! operator begins a new epoch by recovering the control plane. If a watch silently starts too late instead of getting
+//! 410, events are missing, which other checks find.
 
 use super::Observed;
 use crate::history::{End, History, Line, Micros, Operation, Outcome, Page, Request, Revision, Start};
 use crate::oracle::{Findings, Promise, Violation};
 
-/// The window: replicas keep the history for watches at least this long, whatever its size.
+/// Replicas keep past changes for watches at least this long, however many there are.
 const WINDOW: Micros = 75_000_000;
 
 pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
@@ -49,7 +52,8 @@ pub(super) fn check(observed: &Observed<'_>, findings: &mut Findings) {
     }
 }
 
-/// Checks the same for lists: the next page of a list that began within the window is never refused with 410.
+/// Checks that the next page of a list is not refused with 410 if the list began less than `WINDOW` ago, in the same
+/// epoch.
 pub(super) fn check_lists(history: &History, findings: &mut Findings) {
     for operation in &history.operations {
         let (Request::List { page: Page::After(before), .. }, Outcome::Refused { code: 410, reason }) =
@@ -65,7 +69,8 @@ pub(super) fn check_lists(history: &History, findings: &mut Findings) {
         });
         let expired = match snapshot {
             Some(revision) => history.is_of_an_epoch_before(revision, operation.returned),
-            // The first page is not in this part of the history. So it belongs to an older epoch, if there was one.
+            // `history` has the requests of one epoch only, and the first page is not among them. So that page belongs
+            // to an older epoch, if there was one.
             None => !history.epochs.is_empty(),
         };
         if expired {

@@ -35,7 +35,7 @@ const PAGE_SIZE: u64 = 5;
 /// Bytes of padding, which make the objects as large as common ones.
 const PADDING: usize = 400;
 
-/// The index of the `ConfigMaps` in the stage's history.
+/// The index of the `ConfigMaps` among the collections (the sets of watched objects) in the stage's history.
 pub(super) const CONFIG_MAPS: u16 = 0;
 
 pub(super) fn namespace(stage: &Stage) -> String {
@@ -93,7 +93,8 @@ pub(super) async fn finish(stage: &Arc<Stage>, session: &Session, seed: u64) {
         let mut client = ClientStep { stage, session, rng: Rng::new(seed).child(number) };
         let name = format!("end-{group}");
         let started = Instant::now();
-        // The wait is limited, since the cluster may be down. The final lists will show that.
+        // The wait is limited, since the cluster may be down. The lists that end the stage then get no answer, which is
+        // recorded.
         while started.elapsed() < FINISH_TIMEOUT {
             let answer = client.create_as(&name, group).await;
             // After 409 the object exists from an earlier attempt.
@@ -277,7 +278,7 @@ impl ClientStep<'_> {
         let request = Request::List { collection: CONFIG_MAPS, selector, freshness, page: Page::Whole };
         let answer = self.ask(Call::new(As::Admin, Method::GET, &path), request).await;
 
-        // A later step repeats some lists at exactly their revision, through another replica.
+        // A later step repeats some lists at exactly their revision, through a random replica.
         let is_remembered = self.rng.percent(20);
         if let Outcome::Items { revision, .. } = answer.outcome
             && freshness == Freshness::Latest

@@ -1,10 +1,10 @@
 //! Generates load: realistic clients that use all replicas. Every request and watch is recorded for the
-//! [oracle](crate::oracle).
+//! [oracle](crate::oracle), the consistency checker.
 //!
 //! A *step* is one action of a client, such as a read followed by an update. The load is open-loop: a step begins when
 //! it is due, whether or not earlier steps have ended, so that a cluster that hangs shows as latency. A *stage* is a
-//! part of a run with its own objects and its own history. This module knows addresses and credentials, but nothing
-//! about processes and faults.
+//! part of a run with its own objects and its own *history*, the record of its requests and watches. This module knows
+//! addresses and credentials, but nothing about processes and faults.
 
 mod kubernetes;
 mod meter;
@@ -87,7 +87,7 @@ impl Targets {
 pub enum Kind {
     /// `ConfigMaps`: compare-and-set, patches, lists, pages, watches with selectors.
     Kubernetes,
-    /// Workloads with idempotency keys, and join tokens that are used too often.
+    /// Clients of quiltd's own REST API. They create workloads with idempotency keys, and use join tokens too often.
     Quilt,
     /// A Deployment that is scaled and updated. Needs a cluster with agents.
     Rollout,
@@ -170,7 +170,8 @@ impl Shared {
             .await
             .context("the namespace of a load")?;
 
-        // Every stage watches ConfigMaps, whatever the mix. Its end writes some, and waits until the watches show them.
+        // Every stage watches ConfigMaps, whatever the mix. A stage ends by creating some ConfigMaps and waiting until
+        // the watches show them.
         kubernetes::watch(&stage, &self.sessions, &mut rng);
 
         let kinds: Vec<Kind> = self.mix.parts.iter().map(|(kind, _)| *kind).collect();
@@ -312,7 +313,7 @@ impl Load {
     }
 
     /// Records that an operator has recovered the control plane with a possible loss of writes (a new epoch), no
-    /// earlier than `begun`.
+    /// earlier than `begun`. `revision` is the first revision after the recovery.
     pub fn epoch(&self, begun: Instant, revision: u64) {
         self.shared.stage().recorder.epoch(begun, revision);
     }
@@ -323,7 +324,8 @@ impl Load {
         self.shared.stage().recorder.begun()
     }
 
-    /// Returns the history of the current stage so far. Its watches lag behind, so it is only good for counting.
+    /// Returns the history of the current stage so far. Its watches may not have caught up with its writes, so it is
+    /// good for counting but not for the oracle.
     #[must_use]
     pub fn snapshot(&self) -> History {
         self.shared.stage().recorder.snapshot()

@@ -1,8 +1,8 @@
-//! The load of clients of the Quilt API. They create workloads with idempotency keys and repeat requests until they get
-//! an answer, update and delete workloads, and use join tokens for more nodes than allowed.
+//! The load of clients of the Quilt API, quiltd's own REST API. They create, update and delete workloads, retry with
+//! idempotency keys, and use join tokens for more nodes than allowed.
 //!
-//! A *step* is one action of a client. A *stage* is a part of a run with its own objects and its own *history*, the
-//! record of its requests and watches.
+//! A *workload* runs a number of copies of one command, as Pods. A *step* is one action of a client. A *stage* is a
+//! part of a run with its own objects and its own *history*, the record of its requests and watches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,18 +42,18 @@ const WORKLOADS: &str = "workload ";
 const KEPT: &str = "kept ";
 /// The key under which a stage remembers its cluster.
 const CLUSTER: &str = "cluster";
-/// The key under which a stage remembers the index of its workloads.
+/// The key under which a stage remembers which collection (set of watched objects) of its history has the workloads.
 const COLLECTION: &str = "collection";
 
-/// Returns the request that creates a stage's cluster. The cluster has addresses for many nodes, and its nodes never
-/// time out.
+/// Returns the request that creates a stage's cluster. The cluster has addresses for many nodes, and a node times out
+/// only after an hour without a heartbeat.
 pub(super) fn cluster(stage: &Stage) -> Value {
     json!({"name": format!("oracle-{}", stage.tag), "pod_cidr": "10.0.0.0/12", "node_cidr_prefix": 26,
         "node_timeout_secs": 3600})
 }
 
-/// Adds the Workloads, Nodes and Pods of the cluster `made` to a stage, and watches them through the cluster's
-/// Kubernetes API.
+/// Adds the Workloads, Nodes and Pods of a cluster to a stage, and watches them through the cluster's Kubernetes API.
+/// `made` is the response to the cluster's creation.
 pub(super) fn watch(stage: &Stage, sessions: &[Session], made: &Value, rng: &mut Rng) {
     let cluster = text(&made["id"]);
     stage.learn(CLUSTER, cluster.clone());
@@ -139,8 +139,8 @@ impl ClientStep<'_> {
         self.session.ask(&self.stage.recorder, replica_index, call, request, read).await
     }
 
-    /// Creates a workload, and repeats the request with the same idempotency key until it is answered. Some requests
-    /// are sent twice at once, through two replicas.
+    /// Creates a workload, and repeats the request with the same idempotency key until it is answered, at most
+    /// `ATTEMPTS` times. Some requests are sent twice at once, through two replicas.
     async fn create(&mut self) {
         let value = self.stage.value();
         let name = format!("w-{value}");
@@ -274,7 +274,8 @@ impl ClientStep<'_> {
         self.ask(replica_index, call, Request::Join { token, node }).await
     }
 
-    /// Lets more nodes join at once than a token has uses, through random replicas.
+    /// Either runs `join_late`, or issues a token and lets more nodes try to join at once than it has uses, through
+    /// random replicas.
     async fn join(&mut self) {
         if self.rng.percent(60) {
             return self.join_late().await;

@@ -17,7 +17,7 @@ use crate::history::{Object, Outcome, Request, Writers};
 
 const NAME: &str = "roll";
 const REPLICAS_MAX: u64 = 6;
-/// The key under which a stage remembers the index of its Deployment.
+/// The key under which a stage remembers which collection (set of watched objects) in its record has the Deployment.
 const COLLECTION: &str = "deployments";
 
 fn path(stage: &Stage) -> String {
@@ -38,7 +38,7 @@ pub(super) fn watch(stage: &Stage, sessions: &[Session], rng: &mut Rng) {
     stage.learn(COLLECTION, deployments.to_string());
 }
 
-/// Creates the Deployment, and retries until it exists.
+/// Creates the Deployment, and tries up to 100 times until it exists.
 pub(super) async fn begin(stage: &Arc<Stage>, session: &Session, rng: &mut Rng) {
     for _ in 0..100 {
         let value = stage.value();

@@ -35,7 +35,7 @@ pub(super) struct Session {
 /// The identity with which a request is sent.
 #[derive(Debug, Clone)]
 pub(super) enum As {
-    /// The administrator of the built-in cluster.
+    /// The administrator of the cluster `default`, which every control plane has.
     Admin,
     /// Tenant `default`, with its API key.
     Tenant,
@@ -95,7 +95,7 @@ impl Answer {
 }
 
 impl Session {
-    /// Creates client `number` of these targets.
+    /// Creates the client with this `number`. `targets` has its credentials and its addresses of the replicas.
     pub(super) fn new(targets: &Targets, number: u16, timeout: Duration, meter: Arc<Meter>) -> Result<Self> {
         let replicas = targets.route(number).iter().map(|endpoint| {
             let client = Client::new(&endpoint.base, &targets.ca_pem, Credential::None)?;
@@ -111,7 +111,8 @@ impl Session {
         })
     }
 
-    /// Returns the indexes of all replicas. An index selects one of this client's routes, and is not a replica's id.
+    /// Returns the indexes of all replicas. An index is a position in this client's list of replicas, and not a
+    /// replica's id.
     pub(super) fn replica_indexes(&self) -> std::ops::Range<usize> {
         0..self.replicas.len()
     }

@@ -1,5 +1,8 @@
 //! [`Shape`]: extracts from an object what the *history* (the record of all that clients saw) keeps of it: its
-//! identity, the value that a client wrote, and the fields for invariants.
+//! identity, its value, and the fields that the checks of invariants read.
+//!
+//! Each write of a test client puts a unique string into the object, called its *value*, which identifies the write. A
+//! *Workload* is quiltd's own kind of object that runs a number of copies of one command, as Pods.
 
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
@@ -10,7 +13,7 @@ use crate::history::{Facts, Seen};
 /// The annotation that holds the client's value on objects that have no other field for it.
 pub(super) const ANNOTATION: &str = "oracle.quilt.sh/value";
 
-/// The annotation on a Workload's new Pod that names the Pod which it replaces.
+/// The annotation on a Workload's new Pod that has the uid of the Pod which it replaces.
 const REPLACES: &str = "quilt.sh/replaces";
 
 /// The kind of an object, which determines where its fields are.

@@ -2,7 +2,8 @@
 //! everything is listed once more. A long run is a sequence of stages, so that its memory does not grow.
 //!
 //! The *history* records all requests and watches for the *oracle*, the consistency checker. A *step* is one action of
-//! a client. A *pinned* watch always uses the same replica.
+//! a client. A *collection* is a set of objects of one kind. A *pinned* watch always uses the same replica, and a
+//! *roaming* watch picks a random replica for each connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -79,7 +80,7 @@ pub(super) struct Stage {
     known: Mutex<BTreeMap<String, String>>,
     collections: Mutex<Vec<Watched>>,
     watches: Mutex<Vec<RunningWatch>>,
-    /// Set at the end of the stage, when slow watchers must catch up.
+    /// Set at the end of the stage, when the watchers that read slowly on purpose must stop pausing and catch up.
     hurry: watch::Sender<bool>,
 }
 
@@ -222,8 +223,8 @@ impl Stage {
         self.recorder.finish()
     }
 
-    /// Lists every collection through every replica. Returns the oldest list of each collection, and the indexes of the
-    /// replicas that did not answer.
+    /// Lists every collection through every replica. Returns the list with the lowest revision of each collection, and
+    /// the indexes of the replicas that did not answer.
     async fn list_everything(&self, sessions: &[Session]) -> (BTreeMap<u16, FinalList>, BTreeSet<usize>) {
         let mut oldest: BTreeMap<u16, FinalList> = BTreeMap::new();
         let mut silent = BTreeSet::new();
@@ -349,7 +350,7 @@ pub(super) struct WatchSettings {
     pub(super) replica_index: usize,
     /// Whether each connection starts with the initial events.
     pub(super) initial: bool,
-    /// The longest time of a connection.
+    /// The longest time of a connection, in seconds.
     pub(super) seconds: Option<u64>,
 }
 

@@ -1,5 +1,7 @@
 //! [`Watcher`]: a client with one watch. It lists or requests the initial events, follows the changes, and resumes
 //! through the same or another replica when a connection ends. Every line is recorded.
+//!
+//! The *position* of a watch is the highest revision that its connection has reached, by an event or a bookmark.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -39,7 +41,7 @@ pub(super) struct WatchPlan {
     pub(super) who: As,
     pub(super) selector: Option<Selector>,
     pub(super) reader: Reader,
-    /// The index of the replica, if the watch is pinned to one.
+    /// The index of the replica, if the watch always uses the same one (`Reader::Pinned`).
     pub(super) replica_index: usize,
     /// Whether each connection starts with the initial events.
     pub(super) initial: bool,
@@ -65,9 +67,10 @@ pub(super) struct Watcher {
     recording: Recording,
     plan: WatchPlan,
     rng: Rng,
-    /// The highest revision that the watch has reached. The load reads it to wait until the watch has caught up.
+    /// The highest revision that the watch has reached. The code that ends the recording reads it, to wait until the
+    /// watch has caught up.
     position: Arc<AtomicU64>,
-    /// True at the end of the run, when slow readers must catch up.
+    /// True once the writes have ended. A watcher that reads slowly on purpose must then stop pausing and catch up.
     hurry: watch::Receiver<bool>,
     /// The revisions of the last events.
     earlier: VecDeque<Revision>,
