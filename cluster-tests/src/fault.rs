@@ -108,7 +108,7 @@ async fn stop(cluster: &mut Cluster, id: u16) -> Result<ExitStatus> {
     stopped.with_context(|| format!("replica {id}"))
 }
 
-/// Sends SIGKILL. It is a failure of the product if a replica had ended before.
+/// Sends SIGKILL. It is a failure of the product if one of the replicas has already exited by itself.
 async fn kill(cluster: &mut Cluster, ids: &[u16]) -> Result<()> {
     for id in ids {
         if let Some(ended) = cluster.process_mut(*id)?.ended()? {
@@ -127,7 +127,7 @@ fn without(cluster: &Cluster, ids: &[u16]) -> Vec<u16> {
     if others.len() > all.len() / 2 { others } else { Vec::new() }
 }
 
-/// The replicas that a fault affects, chosen when it begins.
+/// The replicas that a fault affects. They are chosen when the fault begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
     Leader,
@@ -183,7 +183,7 @@ pub enum Fault {
     PowerCut(Target, Tail),
     /// SIGSTOP, and SIGCONT at the end.
     Pause(Target),
-    /// A graceful stop and a restart, of some replicas or of one after the other.
+    /// Replicas are restarted: some or each in turn after a graceful stop, or all at once after SIGKILL.
     Restart(Order),
     /// Messages between replicas do not arrive.
     Cut(Partition),
@@ -195,7 +195,7 @@ pub enum Fault {
     Disk(Target, DiskFault),
     /// Calls to a disk do not return.
     Hang(Target, Calls),
-    /// A follower starts from an earlier copy of its directory.
+    /// A follower starts from an earlier copy of its data directory.
     Revert(Others),
     /// A client writes an object of this many bytes through a replica.
     LargeWrite(Target, usize),
@@ -450,7 +450,7 @@ impl Active {
         if let Self::Cut(cut) = self { cut.list_cuts() } else { Vec::new() }
     }
 
-    /// Returns when the fault took effect, if it had to be prepared first.
+    /// Returns the time at which the fault took effect, for the faults that `begin` has to prepare first.
     pub(crate) fn in_effect_since(&self) -> Option<Instant> {
         match self {
             Self::Hang(hang) => Some(hang.since),

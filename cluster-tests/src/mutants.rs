@@ -1,9 +1,9 @@
-//! Runs the mutants (planted bugs) that are not part of the simulation. A mutant that no test catches shows that the
-//! tests are too weak to find a bug of that kind.
+//! Runs the mutants (planted bugs) except those that the simulation in `cluster-tests/simulation` runs itself. A mutant
+//! that no test catches shows that the tests are too weak to find a bug of that kind.
 //!
-//! There are two groups. Mutants of the oracle, which is the checker of histories, are tried here on histories that are
-//! correct by construction. Mutants of the crates that compose transactions are in the unit tests of those crates,
-//! which this module runs with cargo.
+//! There are two groups. Mutants of the oracle, which is the checker of histories (records of clients' requests and
+//! watches), are tried here on histories that are correct by construction. Mutants of the crates in `CRATES` are in the
+//! unit tests of those crates, which this module runs with cargo.
 
 use std::fmt;
 use std::process::{Command, Stdio};

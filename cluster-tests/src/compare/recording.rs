@@ -1,8 +1,11 @@
 //! Writes the recording of kube-apiserver's answers, and replays it against quiltd. The recording lets the ordinary
 //! tests compare the two servers on a machine that has no kube-apiserver ("upstream").
 //!
-//! Each line describes one case (a request). It has a hash of the case, upstream's status code, and a hash of each part
-//! of upstream's answer. Then come the classes of difference that quiltd showed at the time of the recording:
+//! Each line describes one case (a request). It has a hash of the case, upstream's status code, and a hash of each of
+//! the three parts of upstream's answer. The parts of a success are its values, its `managedFields` and its warnings.
+//! Those of a refusal are the fields that it blames, its wording and its warnings. The code and these hashes are the
+//! answer's *digest*. Then comes a *label* for each class of difference (such as another status code or other wording)
+//! that quiltd showed at the time of the recording:
 //!
 //! - `known:CLASS` is an unwanted difference that the replay tolerates.
 //! - `deliberate:CLASS=HASH` is a deliberate difference. The hash is that of quiltd's own answer.
@@ -25,7 +28,8 @@ const FAILURES_SHOWN: usize = 30;
 /// Selects the cases of the recording. They are few, so that the ordinary tests stay fast.
 pub const RECORDED: Selection = Selection { seed: 1, cases: 8, kinds: Vec::new() };
 
-/// Returns the line of the recording for one case. `unwanted` has the case's findings that are not deliberate.
+/// Returns the line of the recording for one case. `unwanted` has the differences between the case's two answers that
+/// are not deliberate.
 pub(super) fn format_line(key: u64, upstream: &Digest, ours: &Digest, unwanted: &[Finding]) -> String {
     let [first, second, third] = upstream.parts;
     let mut line = format!("{} {} {first:x} {second:x} {third:x}", format_key(key), upstream.code);

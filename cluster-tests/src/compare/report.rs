@@ -21,7 +21,7 @@ struct Counts {
     classes: BTreeMap<Class, usize>,
 }
 
-/// Findings with the names of their cases, grouped by their class and by their place in the answer.
+/// Findings with the names of their cases, grouped by their class and by their place, which is a path in the answer.
 type GroupedFindings = BTreeMap<(Class, String), Vec<(String, Finding)>>;
 
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ impl Report {
 
         let by_class = unwanted.chunk_by(|a, b| a.class == b.class);
         for finding in by_class.flat_map(|findings| findings.iter().take(PLACES_SHOWN)) {
-            // A place is a path in the answer. Without its digits, it is the same for all items of a list.
+            // Without its digits, a place is the same for all items of a list.
             let place = finding.place.replace(|letter: char| letter.is_ascii_digit(), "");
             grouped.entry((finding.class, place)).or_default().push((case.to_owned(), finding.clone()));
         }

@@ -20,7 +20,7 @@ use crate::cluster::free_address;
 use crate::process::Process;
 use crate::wait::{LIMIT, until};
 
-/// A condition that a server itself sets on an object soon after the object is created.
+/// A *late condition*: a status condition that a server itself sets on an object soon after the object is created.
 struct LateCondition {
     kind: &'static str,
     name: &'static str,
@@ -35,7 +35,8 @@ const LATE_CONDITIONS: [LateCondition; 4] = [
     LateCondition { kind: "ServiceCIDR", name: "Ready", set_by_quiltd: true, set_by_upstream: false },
 ];
 
-/// The time that upstream's caches get to see a write. Its admission reads caches, and a client cannot observe them.
+/// The time that upstream's caches get to see a write. Upstream's admission plugins read these caches, and a client
+/// cannot tell when they are up to date.
 const CACHE_DELAY: Duration = Duration::from_millis(300);
 
 /// Upstream's programs collect garbage when their heaps have grown by this percentage, which trades memory for CPU

@@ -3,8 +3,8 @@
 //!
 //! A [`Case`] is one request, and a [`Group`] is a list of cases that are sent in order. Each valid object in
 //! `objects/` yields one group. That group has the object's writes, seeded mutations of them, and the *forms* that
-//! apply to the object. A form is a case with variables such as `$path`, from `forms.yaml`. A *sequence* is a group
-//! that `sequences.yaml` spells out.
+//! apply to the object. A *mutation* changes one field of the object. A form is a case with variables such as `$path`,
+//! from `forms.yaml`. A *sequence* is a group that `sequences.yaml` spells out.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,10 +22,11 @@ use super::{FILES, hash, matches, read};
 /// Which cases are sent.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Selection {
-    /// Chooses the mutations.
+    /// The seed for the random choice of the changed fields and their values.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Mutated creates of each object; it gets half as many updates, and half as many writes of its status.
+    /// The number of create requests for each object, each with one field changed. The object also gets half as many
+    /// such updates, and half as many such writes of its status.
     #[arg(long, default_value_t = 60)]
     pub cases: usize,
     /// Only these kinds, such as Pod,Service or '*Role*'.
@@ -174,7 +175,8 @@ impl Group {
         self.name.split('/').next().unwrap_or_default()
     }
 
-    /// Returns the hash that identifies a case in the recording and in the cache of upstream's answers.
+    /// Returns the hash under which kube-apiserver's answer to a case is stored, both in the recording that tests
+    /// replay and in the cache of kube-apiserver's answers.
     pub(super) fn key(&self, case: &Case) -> u64 {
         hash(&json!([self.name, case]).to_string())
     }

@@ -1,5 +1,5 @@
-//! The fault [`Backups`]: backups are taken through every replica, one after the other, while the load changes the
-//! state.
+//! The fault [`Backups`]: backups are taken through every replica, one after the other, while the test's other clients
+//! keep writing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -25,7 +25,7 @@ pub enum Partition {
     From(Target),
     /// The leader and one follower cannot reach each other, and the others reach both.
     Bridge,
-    /// Each direction is cut with a chance of one half.
+    /// Each link is cut with a chance of one half, and at least one is cut.
     Mask,
 }
 
@@ -61,8 +61,8 @@ struct CutLink {
     before: Passed,
 }
 
-/// By how much the Raft term may rise in the shortest partition. Each second of the partition allows one more, which is
-/// far less than a livelock of elections would cause.
+/// By how much the Raft term may rise during a partition of any length. Each second of the partition allows one more
+/// term, which is far less than a livelock of elections would cause.
 const TERMS_ALLOWED: u64 = 4;
 
 impl Cut {

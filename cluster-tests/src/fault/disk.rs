@@ -30,14 +30,15 @@ const ELECTIONS_ALLOWED: u64 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskFault {
-    /// A random one of this many syncs fails. The replica must stop, and what it had not synced is lost.
+    /// One sync fails, chosen at random among this many next syncs. The replica must stop, and what it had not synced
+    /// is lost.
     FailedSync(u64),
     /// The disk is full after this many more bytes.
     Full(u64),
     /// Every sync takes this many milliseconds longer.
     SlowSync(u64),
-    /// Every sync reports success without syncing. No store survives that and a power cut, so this fault tests that the
-    /// harness detects a loss.
+    /// Every sync reports success without syncing. Any store then loses writes in a power cut, so this fault tests that
+    /// the harness detects such a loss.
     LyingSync,
 }
 
@@ -214,9 +215,11 @@ fn has_exited(process: &mut Process) -> bool {
     matches!(process.ended(), Ok(Some(_))) || process.state() == ProcessState::Absent
 }
 
-/// Adds a violation if the term rose too much from `before` to `after`. A slow disk may cost the leader its leadership
-/// once, but repeated elections would affect all clients. More elections are excused if the host starved the replicas
-/// of CPU or disk time.
+/// Adds a violation to `proof` if the Raft term rose too much from `before` to `after`.
+///
+/// A slow disk may cause `ELECTIONS_ALLOWED` elections. The number is limited because each election affects all
+/// clients. Further elections are excused if the host starved the replicas of CPU or disk time, which `withheld`
+/// measures.
 fn check_terms(
     proof: Proof,
     fault: DiskFault,

@@ -1,5 +1,7 @@
-//! The fault [`Firewall`]: new connections to or from one replica are blocked. Such a replica can still be elected, so
-//! the fault makes it the leader, which is the worst case.
+//! The fault [`Firewall`]: new connections to or from one replica are blocked.
+//!
+//! The worst case is that the blocked replica leads. So the fault either blocks the leader, or blocks a follower and
+//! then asks the leader to hand leadership over to that follower.
 
 use std::fmt::{self, Display, Formatter};
 use std::sync::Arc;
@@ -14,11 +16,13 @@ use crate::proxy::{Link, Place};
 /// Which connections the firewall blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Blocked {
-    /// The leader's connections are reset and no replica can open a new one to it, as if its address had changed.
+    /// The connections to the leader are reset and no replica can open a new one to it, as if its address had changed.
     Address,
-    /// Existing connections continue, but no replica can open a new one to the next leader.
+    /// No replica can open a new connection to one follower, which is then offered the leadership. Existing connections
+    /// continue.
     Inbound,
-    /// Existing connections continue, but the next leader cannot open new ones.
+    /// One follower cannot open new connections to the other replicas, and is then offered the leadership. Existing
+    /// connections continue.
     Outbound,
 }
 

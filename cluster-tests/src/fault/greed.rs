@@ -33,18 +33,20 @@ const BASELINE: Duration = Duration::from_secs(20);
 const SLOWER_MAX: u32 = 3;
 /// Memory and disks are measured at every n-th write.
 const WRITES_PER_SAMPLE: usize = 10;
-/// The longest time until the greedy tenant is stopped.
+/// The time within which the greedy tenant's Deployment must report that it gets no more Pods.
 const STOPPED_WITHIN: Duration = Duration::from_secs(180);
 
 /// The settings of the fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Greed {
-    /// The tenant's budget in MiB. With a budget, its Pods have 100 KB of environment variables. Without one they have
-    /// 1,000 labels, which cost memory, and only the replicas' `--memory-limit` stops the tenant.
+    /// The greedy tenant's budget in MiB, which limits the size of all its objects. With a budget, its Pods have 100 KB
+    /// of environment variables. Without one they have 1,000 labels, which cost memory, and only the replicas'
+    /// `--memory-limit` stops the tenant.
     pub budget_mib: Option<u64>,
-    /// The cap on each replica's directory.
+    /// The size in MiB that no replica's data directory may exceed.
     pub disk_mib: u64,
-    /// Whether the quiet tenant's latency is judged. That needs a host with nothing else to do.
+    /// Whether the quiet tenant's latency and failed writes can fail the run. Judging them needs a host with nothing
+    /// else to do.
     pub judges_speed: bool,
 }
 
@@ -88,7 +90,7 @@ impl Observed {
     }
 }
 
-/// Returns the anonymous memory of a process. The cap applies to it, since the kernel cannot reclaim it as it can the
+/// Returns the anonymous memory of a process. Only this memory counts against the cap, since the kernel can reclaim the
 /// pages of files.
 fn anonymous_mib(process: u32) -> Option<u64> {
     let kib = Status::from_file(format!("/proc/{process}/status")).ok()?.rssanon?;
@@ -101,7 +103,7 @@ fn directory_bytes(directory: &Path) -> u64 {
     let files = crate::files::walk(directory).unwrap_or_default();
     let files = files.iter().filter_map(|file| file.metadata().ok());
 
-    // Each inode counts once, since a snapshot has hard links to the tables of the state.
+    // Each inode counts once, since a snapshot has hard links to the SST files of the state machine.
     let sizes: HashMap<u64, u64> = files.map(|file| (file.ino(), file.len())).collect();
     sizes.values().sum()
 }

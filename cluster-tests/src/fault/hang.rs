@@ -1,6 +1,6 @@
 //! The fault [`Hang`]: a disk whose calls neither fail nor return. A replica that cannot continue without these calls
-//! must stop, so that the other replicas take over (decision 28). The *shim*, a library that is preloaded into the
-//! replica, makes the calls hang.
+//! must stop, so that the other replicas take over (`docs/decisions/0028-slow-disks.md`). The *shim*, a library that is
+//! preloaded into the replica, makes the calls hang.
 
 use std::fmt::{self, Display, Formatter};
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use crate::oracle::Promise;
 /// The rest is a margin for detecting the stall.
 const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// This many writes of [`FILLING_BYTES`] each are more than all RocksDB memtables of the state can hold.
+/// This many writes of [`FILLING_BYTES`] each are more than all RocksDB memtables of the state machine can hold.
 const FILLING_WRITES: usize = 250;
 const FILLING_BYTES: usize = 900_000;
 /// A replica that has not applied a write after this time has stalled.
@@ -33,7 +33,7 @@ pub enum Calls {
     Reads,
     /// Reads of files, `statvfs`, and every sync.
     ReadsAndSyncs,
-    /// Only flushes of the state. Clients write until RocksDB stalls.
+    /// Only the flushes of the state machine's memtables. The fault writes large objects until RocksDB stalls.
     Flushes,
 }
 

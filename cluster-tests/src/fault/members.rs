@@ -55,7 +55,7 @@ const SLOW_SYNC: Duration = Duration::from_millis(400);
 
 /// The leader is killed within this time after the start of a change.
 const ABANDONED_WITHIN_US: u64 = 30_000;
-/// How often the harness tries to kill the leader before the change is complete.
+/// The maximum number of attempts to kill the leader before the change is complete.
 const ABANDONED_ATTEMPTS: u32 = 6;
 
 #[derive(Debug)]
@@ -161,7 +161,7 @@ impl Members {
 }
 
 /// Demotes a follower and kills the leader meanwhile. If the demotion finishes first, it is reverted and tried again
-/// with less time. Returns what happened, or `None` if the kill always came too late.
+/// with a shorter wait before the kill. Returns what happened, or `None` if the kill always came too late.
 async fn abandon(cluster: &mut Cluster, rng: &mut Rng, leader: u16, follower: u16) -> Result<Option<String>> {
     let path = format!("/api/admin/replicas/{follower}/demote");
     let mut longest_us = ABANDONED_WITHIN_US;
@@ -206,8 +206,8 @@ async fn join(cluster: &mut Cluster, through: u16, replaces: Option<u16>) -> Res
     obligation.finish(cluster.join(through, replaces, Obligation::longest(TIMEOUT))).await
 }
 
-/// Lets a replica with a bad disk join. Returns its id, and the text with which the leader has logged that it refuses
-/// to promote it.
+/// Lets a replica with a bad disk join. Returns its id, and the text in the leader's log that says that the new replica
+/// cannot become a voter.
 async fn join_unfit(cluster: &mut Cluster, through: u16, change: MembershipChange) -> Result<(u16, String)> {
     let id = cluster.prepare_join(through, None).await?;
     let shim = cluster.shim(id)?;

@@ -34,7 +34,7 @@ impl Failure {
     }
 }
 
-/// Whose fault it is that injecting or removing a fault returned an error.
+/// Who is to blame for an error that occurred while a fault was injected or removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Blame {
     /// The product, which broke a promise.
@@ -100,7 +100,7 @@ impl Obligation {
     }
 
     /// Makes every delay beyond the limit a failure, for work that needs little CPU time. A busy host still extends the
-    /// limit, but excuses nothing after that.
+    /// limit, but no longer turns a failure into a void run.
     pub(crate) fn allow_no_excuse(self) -> Self {
         Self { is_excusable: false, ..self }
     }

@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The time limit of a write. It is long, since a replica holds a write while a leader is elected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A busy host is no excuse for a write that fails within this time.
+/// A write that fails within this time counts against quiltd even if the host was overloaded.
 const PROMPT_ERROR_TIME: Duration = Duration::from_secs(5);
 
 /// The results of a probe's writes.

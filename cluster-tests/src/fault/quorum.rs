@@ -1,8 +1,10 @@
-//! The recovery from a lost quorum, which ends the fault `Rot` when the write-ahead logs of a majority are damaged at
-//! once. It is then unknown what these replicas had acknowledged. They must report the damage and not serve, and there
-//! must be no leader. The harness then acts as the operator, and restores all replicas from an intact one, as described
-//! in [the manual](../../../docs/operate/lost-quorum.md). That begins a new *epoch*, a new history in which watchers
-//! must list again.
+//! The recovery from a lost quorum, which ends the fault `Rot` (bit rot) when the write-ahead logs of a majority are
+//! damaged at once.
+//!
+//! It is then unknown what these replicas had acknowledged. They must report the damage and not serve, and there must
+//! be no leader. The harness then acts as the operator, and restores all replicas from an intact one, as described in
+//! [the manual](../../../docs/operate/lost-quorum.md). That begins a new *epoch*, a new history in which watchers must
+//! list again.
 
 use std::fs;
 use std::time::{Duration, Instant};

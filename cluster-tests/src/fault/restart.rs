@@ -16,7 +16,8 @@ pub enum Order {
     Stop(Target),
     /// Every replica is restarted in turn, each after the previous one serves again.
     Rolling,
-    /// All are killed and started at once, so that none knows a leader or has measured its links.
+    /// All are killed and started at once, so that none knows a leader or has measured the round-trip times to the
+    /// others, from which it derives its election timeouts.
     Together,
 }
 

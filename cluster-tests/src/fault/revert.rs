@@ -1,6 +1,8 @@
-//! The fault [`Revert`]: a follower starts from an earlier copy of its directory, as after a rollback of its virtual
-//! machine. It has then forgotten writes that it had acknowledged. Once it has been in contact with a leader that knows
-//! this, none of those writes may be lost.
+//! The fault [`Revert`]: a follower starts from an earlier copy of its data directory, as after a rollback of its
+//! virtual machine.
+//!
+//! The follower has then forgotten writes that it had acknowledged. A leader that remembers those acknowledgements can
+//! notice the gap. Once the follower has been in contact with such a leader, none of the writes may be lost.
 
 use std::fmt::{self, Display, Formatter};
 use std::fs;
@@ -26,8 +28,8 @@ const CONTACT_TIME: Duration = Duration::from_secs(8);
 pub enum Others {
     /// All other replicas keep running.
     Running,
-    /// A minority is down during the writes. After the revert that minority returns, and the replicas that have the
-    /// writes go down.
+    /// A minority is down during the writes that the follower will forget. `CONTACT_TIME` after the revert, all running
+    /// replicas but the reverted one are stopped, and that minority is started again.
     TakingTurns,
 }
 

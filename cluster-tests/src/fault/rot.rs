@@ -2,11 +2,12 @@
 //! replica.
 //!
 //! A replica must detect the damage before it serves the data: it refuses to start, or stops, or serves only correct
-//! data. Its next start repairs its state and its log if the other replicas are a majority and know what it had
-//! acknowledged. Otherwise an operator recovers the control plane from [an intact replica](super::quorum).
+//! data. At its next start the replica repairs its state machine and its Raft log, if the other replicas are a majority
+//! and know what it had acknowledged. Otherwise an operator has to step in and recover the whole control plane from [an
+//! intact replica](super::quorum).
 //!
-//! Nothing repairs a state that is damaged on all replicas. In that case the bytes change back when the fault ends, and
-//! the replicas that have detected the damage are repaired from one that has not.
+//! Nothing repairs a state machine that is damaged on all replicas. In that case the bytes change back when the fault
+//! ends, and the replicas that have detected the damage are repaired from one that has not.
 
 use std::fmt::{self, Display, Formatter};
 use std::fs::{self, File, OpenOptions};
@@ -33,8 +34,8 @@ pub enum Files {
     State,
     /// The tables and the write-ahead log of the Raft log, so that the end of the Raft log is unknown.
     Log,
-    /// Like [`Files::Log`] on one replica. On each other replica only the largest table of the Raft log, so that its
-    /// end stays known.
+    /// Like [`Files::Log`] on one replica. On each other replica only the largest table of the Raft log, so that the
+    /// end of that log stays known.
     Logs,
 }
 
@@ -81,7 +82,7 @@ pub enum When {
 #[derive(Debug)]
 pub struct Rot {
     ids: Vec<u16>,
-    /// The replicas whose Raft log lost its end, each with the length of its output before that.
+    /// The replicas whose Raft log lost its end, each with the length in bytes of its process's output at that time.
     ends_lost: Vec<(u16, usize)>,
     /// Whether the remaining replicas are no majority, so that it is unknown what the damaged ones had acknowledged.
     beyond_repair: bool,
@@ -127,7 +128,7 @@ impl Rot {
         let majority = cluster.ids().len() / 2 + 1;
         let mut witness = Witness::default();
         for id in &ids {
-            // A graceful stop writes the state into tables.
+            // A graceful stop flushes the state machine into SST tables, which can then be damaged.
             super::stop(cluster, *id).await?;
             if files == Files::Log && cluster.running().len() >= majority {
                 // Write after each stop, so that the replicas which stay intact have a write that the stopped one

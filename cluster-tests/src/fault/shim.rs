@@ -1,9 +1,9 @@
 //! [`Shim`]: controls the fault shim (`cluster-tests/shim`), a library that is preloaded into a replica and intercepts
 //! its disk and clock calls.
 //!
-//! Harness and shim share a control file. Its 64-bit words set the faults and count what they did, and a hash table in
-//! it records how much of each data file has been synced. With that table, the harness simulates a power cut by
-//! removing everything that was never synced.
+//! Harness and shim share a control file. The file's 64-bit words set the faults and count the calls that they
+//! affected, and a hash table in the file records how much of each data file has been synced. With that table, the
+//! harness simulates a power cut by removing everything that was never synced.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -23,9 +23,9 @@ mod layout;
 pub(crate) use layout::Word;
 use layout::{LENGTH, LOST, MAGIC, PROBES, SLOTS, SLOTS_AT, UNLIMITED, first_slot};
 
-/// The variable with the path of the control file.
+/// The environment variable with the path of the control file.
 const FILE: &str = "QUILT_FAULT_SHIM";
-/// The variable with the path of the data directory.
+/// The environment variable with the path of the data directory.
 const ROOT: &str = "QUILT_FAULT_ROOT";
 
 const NO_SLOT: &str = "the shim has no slot for another file";
@@ -143,7 +143,7 @@ impl Shim {
         self.set_clock(None)
     }
 
-    /// Makes these calls wait until the shim is healed.
+    /// Makes these calls block until `heal` is called.
     pub fn hang_calls(&self, calls: Calls) -> Result<()> {
         self.set(Word::ReadsHang, u64::from(calls != Calls::Flushes))?;
         self.set(Word::SyncsHang, u64::from(calls == Calls::ReadsAndSyncs))?;
@@ -179,7 +179,10 @@ impl Shim {
         self.set(Word::LooksFull, 1)
     }
 
-    /// Sets or removes a fault of the clocks. A monotonic clock never goes back and keeps its offset.
+    /// Replaces the fault of the replica's clocks with `clock`, or removes the fault if `clock` is `None`.
+    ///
+    /// An earlier fault leaves no trace in the wall clock. The monotonic clock must never jump, so it stays ahead of or
+    /// behind the real one by the time that it has gained or lost through earlier drift.
     pub fn set_clock(&self, clock: Option<Clock>) -> Result<()> {
         let now_ns = |clock: ClockId| {
             let now = clock_gettime(clock);
@@ -268,7 +271,7 @@ impl Shim {
     }
 
     /// Looks an inode up in the hash table, with linear probing. Returns the offset of its slot or of a free one, and
-    /// whether the slot is in use. Returns `None` if the table is full there.
+    /// whether the slot is in use. Returns `None` if other inodes occupy all `PROBES` slots that are tried.
     fn find_slot(&self, inode: u64) -> Result<Option<(usize, bool)>> {
         for probe in 0..PROBES {
             let at = SLOTS_AT + (first_slot(inode) + probe) % SLOTS * 16;

@@ -19,7 +19,8 @@ use crate::starvation::Canary;
 const HANDOVER_LIMIT: Duration = Duration::from_secs(10);
 /// The longest wait for the handover, even on an overloaded host.
 const HANDOVER_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The number of elections that are allowed in each started minute.
+/// The number of elections that are allowed in each started minute of the fault. The same limit applies to handovers
+/// because of a slow disk.
 const ELECTIONS_PER_MINUTE: u64 = 1;
 /// What a leader logs when it hands over because of its disk.
 const HANDS_OVER: &str = "the disk is slow: handing leadership over";
@@ -41,7 +42,7 @@ pub struct Sick {
     handovers_before: usize,
     canary: Canary,
     probe: Probe,
-    /// Returns the time of the handover and the id of the new leader.
+    /// The task that waits for the handover. It returns the time of the handover and the id of the new leader.
     handover: JoinHandle<(Instant, u64)>,
 }
 
@@ -68,7 +69,8 @@ impl Sick {
     pub(super) async fn end(self, cluster: &Cluster) -> Result<Proof> {
         let Self { id, ms, since, term, delayed_before, handovers_before, canary, probe, handover } = self;
 
-        // Keep the disk slow until the handover, since a short fault may end before the leader's time for it is up.
+        // The leader needs several seconds to notice that its disk is slow, and this function may be called sooner. So
+        // keep the disk slow until another replica leads, or until `HANDOVER_WAIT_MAX` after the fault began.
         let handover = tokio::time::timeout(HANDOVER_WAIT_MAX.saturating_sub(since.elapsed()), handover).await;
         let lasted = since.elapsed();
         let after = cut::term(cluster).await;

@@ -16,9 +16,10 @@ use crate::proxy::{Flow, Link, Passed, Place, Shape};
 /// 3 Mbit/s, the least bandwidth between replicas that quiltd supports.
 pub const SUPPORTED_BYTES_PER_SECOND: u64 = 375_000;
 
-/// The interval at which one-time faults are repeated, on the connections that exist then.
+/// The interval at which one-time faults (resets, half-closes and corruption) are repeated, on the connections that
+/// exist then.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(400);
-/// The corrupted byte is a random one among the next this many.
+/// The byte to corrupt is chosen at random among this many bytes that pass a link next.
 const CORRUPT_WITHIN: u64 = 4_000;
 
 /// The links that a fault affects.

@@ -1,4 +1,6 @@
-//! Saves a history as JSON, one record a line, so that it can be searched with ordinary tools and checked again.
+//! Saves and loads a history, the record of all requests and watches of a test's clients.
+//!
+//! The file is JSON with one record a line, so that it can be searched with ordinary tools and checked again.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Write};

@@ -57,7 +57,7 @@ pub struct Seen {
     pub uid: String,
     /// The `resourceVersion`, or 0 if the API does not return it.
     pub revision: Revision,
-    /// The value that a client wrote, or an empty string.
+    /// The text that a client wrote into the object and that identifies the write, or an empty string.
     pub value: String,
     /// The label `group`, for selectors.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -150,7 +150,7 @@ pub enum Freshness {
 pub enum Page {
     Whole,
     First,
-    /// The page after the one that this operation got.
+    /// The page after the one that the operation with this id got.
     #[serde(rename = "Behind")]
     After(OperationId),
 }
@@ -197,7 +197,7 @@ pub enum Request {
         freshness: Freshness,
         page: Page,
     },
-    /// POST of a join token.
+    /// POST of a join token, the credential with which new nodes register.
     IssueToken {
         /// The history's name for the token. The server never sees it.
         token: String,
@@ -296,10 +296,11 @@ pub struct Operation {
 /// Where a watch starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Start {
-    /// The watch starts after this revision: the position of the last connection, or a revision that the client chose.
+    /// The watch starts after this revision: the last one that the watch's previous connection reached, or a revision
+    /// that the client chose.
     #[serde(rename = "Behind")]
     After(Revision),
-    /// The watch starts after the revision of this list.
+    /// The watch starts after the revision of a list. The fields are the id of the list request and that revision.
     #[serde(rename = "BehindList")]
     AfterList(OperationId, Revision),
     /// The watch starts with the current state, which ends with a bookmark (`sendInitialEvents`).
@@ -420,7 +421,7 @@ pub struct History {
     pub streams: Vec<Stream>,
     pub transactions: Vec<Transaction>,
     pub epochs: Vec<Epoch>,
-    /// Remarks of the harness for the verdict, by topic.
+    /// Remarks of the harness about the run, keyed by topic.
     pub notes: BTreeMap<String, String>,
 }
 

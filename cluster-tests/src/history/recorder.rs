@@ -98,7 +98,7 @@ impl Recorder {
         self.shared.history().epochs.push(Epoch { begun, revision });
     }
 
-    /// Adds a remark for the verdict.
+    /// Adds the remark `what` to the history. It replaces an earlier remark on the topic `about`.
     pub fn note(&self, about: &str, what: String) {
         self.shared.history().notes.insert(about.to_owned(), what);
     }

@@ -3,7 +3,8 @@
 //!
 //! Commands run on the administrator's host, 10.0.0.254, and reach `host-1` at 10.0.0.1, `host-2` at 10.0.0.2 and so on
 //! with `ssh` and `scp`. Every host has the programs that `cargo xtask nodes` installs, the `quiltd` under test, and a
-//! `systemctl`. So the pages of the manual run here as they are written.
+//! `systemctl`. So the shell commands on the *pages* of the manual (the Markdown files in `docs/`) run here as they are
+//! written.
 //!
 //! The hosts have their own network, processes and cgroups. Their files are in memory, and the sysctls of the machine
 //! are read-only. The hosts end with the test, even if the test is killed. The scripts in `cluster-tests/src/hosts/bin`
@@ -138,7 +139,8 @@ impl Hosts {
         serde_json::from_str(&self.run(script).await?).with_context(|| format!("{script} prints no JSON"))
     }
 
-    /// Runs the commands of a page unchanged. Later scripts have its variables and functions.
+    /// Runs the commands of a page unchanged. Later scripts have the shell variables and functions that the page
+    /// defines.
     pub async fn follow(&self, page: &Page) -> Result<()> {
         for block in &page.blocks {
             let place = format!("{}:{}", page.name, block.line);
@@ -156,8 +158,11 @@ impl Hosts {
         self.follow(&pages::load(name)?).await
     }
 
-    /// Starts an agent with real containers on each of these hosts, as nodes of the built-in cluster of
-    /// `provisioning.md`. `registries` is added to their `registries.yaml`.
+    /// Starts quiltd's node agent, with real containers, on each of these hosts. `registries` is added to their
+    /// `registries.yaml`.
+    ///
+    /// The page `docs/start/provisioning.md` must have been run. The nodes join the cluster that it sets up, or the
+    /// cluster of `docs/start/kubelets.md` if that page has been run too.
     pub async fn start_agents(&self, hosts: &[u8], registries: &str) -> Result<()> {
         let hosts = hosts.iter().map(|n| format!("{n} ")).collect::<String>();
         self.run(&format!("start-agents {hosts} <<'END'\n{registries}\nEND")).await.map(drop)

@@ -92,15 +92,15 @@ impl Caller {
         Ok(())
     }
 
-    /// Creates the objects that the case consumes, and returns a caller that has their ids.
+    /// Creates the objects that the case's request needs or uses up, and returns a caller that has their ids.
     pub(super) async fn prepare_case(&self, case: &Case) -> Result<Self> {
         let mut prepared = self.clone();
         prepared.run_steps(&case.before).await?;
         Ok(prepared)
     }
 
-    /// Sends a case, and retries while the replica is busy. Returns the variables that the case extracts from the
-    /// answer.
+    /// Sends a case, and retries while the replica is busy. If `case.wait` is set, any unexpected answer is retried.
+    /// Returns the variables that the case extracts from the answer.
     pub(super) async fn send_politely(&self, case: &Case) -> Result<Variables> {
         until("the expected answer", || async {
             let (status, answer) = self.exchange(case).await?;

@@ -2,8 +2,9 @@
 //! while a fifth one, the *quiet tenant*, must get no refusal. The tests and the benchmark differ only in their
 //! [`Plan`].
 //!
-//! The requests, called *cases*, are data in `cluster-tests/neighbours/`. Each phase ends after a number of requests,
-//! and nothing here judges a time.
+//! The requests, called *cases*, are data in `cluster-tests/neighbours/`. A run has *phases*, such as one for each way
+//! in which the offenders misbehave. A phase ends after a number of requests. This module measures latencies, but sets
+//! no limit on them.
 
 mod caller;
 mod disabling;
@@ -23,10 +24,11 @@ pub use self::quiet::Latencies;
 pub use self::run::{Phase, Report, check_cases, run};
 
 const OFFENDERS: usize = 4;
-/// The most memory that a replica may ever have, its program included.
+/// The limit on a replica's peak resident memory, including the pages of its executable.
 const RESIDENT_MIB_MAX: u64 = 2 << 10;
 
-/// Which number applies where a case has a pair of sizes, such as `4|32`.
+/// Which number applies where a case has a pair of sizes, such as `4|32`: the first for `Reduced`, the second for
+/// `Full`.
 #[derive(Clone, Copy, Debug)]
 pub enum Sizes {
     Reduced,
@@ -45,14 +47,16 @@ pub struct Plan {
     pub huge_at_once: usize,
     /// How many copies of each ordinary request each offender sends at once.
     pub often: usize,
-    /// How often the quiet tenant sends each of its requests alone, and while slow requests are open.
+    /// How many times the quiet tenant sends each of its requests in the phase without offenders, and in each phase in
+    /// which the offenders keep slow requests open.
     pub quiet_rounds: usize,
-    /// The time from one of these rounds to the next.
+    /// The interval at which the quiet tenant repeats each of its requests.
     pub quiet_interval: Duration,
-    /// Whether the offenders' agents and Pods get only idle CPU time, because they stand for other hosts.
+    /// Whether the offenders' node agents and Pods run at the lowest CPU priority. In production they would run on
+    /// other hosts and take no CPU time from the replicas.
     pub agents_yield: bool,
-    /// How much more address space a replica may map. That also counts stacks, and the pages that each arena of the
-    /// allocator has returned to the system.
+    /// How much address space a replica may map beyond what it has mapped after its start. The limit also counts
+    /// stacks, and the pages that each arena of the allocator has returned to the system.
     pub address_space_mib: u64,
 }
 

@@ -13,7 +13,7 @@ use super::caller::Caller;
 use super::slow::{self, EndedUpload, PIECES, Uploads};
 use super::table::{Case, History, Setup};
 
-/// The length of a huge body. Both APIs still accept it.
+/// The length of a huge body. Both the Quilt API and the Kubernetes API still accept it.
 pub(super) const BODY_BYTES: usize = 3_100_000;
 /// The number of requests that share a connection. A replica serves 250 at once on each.
 const STREAMS_PER_CONNECTION: usize = 200;
@@ -49,7 +49,8 @@ pub(super) struct Offender<'a> {
     histories: Vec<(Caller, &'a History)>,
 }
 
-/// Returns the largest variants of a case: with its own huge bodies, and with padding in a field that no route knows.
+/// Returns the largest variants of a case: one for each body in `case.huge`, one for each of `paddings` in a field that
+/// no route knows, and the case itself if it is already large.
 pub(super) fn enlarge(case: &Case, paddings: &[String]) -> Vec<Case> {
     let mut bodies = case.huge.clone();
     if let Some(members) = case.body.as_ref().and_then(|body| body.strip_prefix('{')) {
@@ -107,7 +108,8 @@ impl<'a> Offender<'a> {
         Ok(())
     }
 
-    /// Sends all cases, and returns their responses unread.
+    /// Sends the cases, and returns their responses unread. Cases with `announce`, the length of an extra-large upload,
+    /// are left out.
     pub(super) async fn leave_unread(&self, cases: &[Case]) -> Result<Vec<Response>> {
         let requests = self.prepare_cases(cases.iter().filter(|case| case.announce.is_none())).await?;
         // Small requests go first: once the tenant has used up its part of a resource that the replica shares among
@@ -149,7 +151,7 @@ impl<'a> Offender<'a> {
         Ok(uploads)
     }
 
-    /// Prepares the cases, and returns each with its caller as often as it has copies.
+    /// Prepares the cases, and returns each with its caller, repeated `case.copies` times (once by default).
     async fn prepare_cases<'c>(&self, cases: impl Iterator<Item = &'c Case>) -> Result<Vec<(Caller, &'c Case)>> {
         let mut prepared = Vec::new();
         for case in cases {

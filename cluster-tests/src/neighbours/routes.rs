@@ -1,5 +1,5 @@
-//! Collects all routes of a replica, from its OpenAPI document, its discovery and lists of paths, and finds the routes
-//! that no *case* (a template of a request) of the noisy-neighbour test requests.
+//! Collects all routes of a replica, from its OpenAPI document, its Kubernetes discovery and files that list paths, and
+//! finds the routes that no *case* (a template of a request) of the noisy-neighbour test requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ const PATHS_FILE: &str = "cluster-tests/neighbours/paths.txt";
 const CONSOLE_FILES: [&str; 2] = ["cluster-tests/neighbours/console.txt", "cluster-tests/neighbours/pages.txt"];
 const CLUSTER: &str = "/clusters/{cluster}";
 
-/// A value that exists for each variable in [`PATHS_FILE`].
+/// For each variable in the paths of [`PATHS_FILE`], a value that makes a path which the replica serves.
 const EXAMPLES: [(&str, &str); 4] =
     [("{version}", "v1"), ("{group}", "apps"), ("{check}", "ping"), ("{document...}", "api/v1")];
 

@@ -53,7 +53,8 @@ impl Service {
         Ok(Self { cluster, operator: Operator(admin) })
     }
 
-    /// Creates a tenant with the default budget, a cluster, objects and an agent. Also returns the agent's process ID.
+    /// Creates a tenant with the default resource limits, a cluster, objects and a node agent. Returns the tenant's
+    /// client and the agent's process ID.
     pub(super) async fn add_tenant(&mut self, name: &str, setup: &Setup) -> Result<(Caller, u32)> {
         let admin = &self.operator.0;
         let tenant = admin.post("/api/admin/tenants", &json!({"name": name})).await?.expect(201)?;
@@ -77,7 +78,8 @@ impl Service {
         Ok((caller, agent))
     }
 
-    /// Adds a tenant like [`Service::add_tenant`], whose simulated node stays ready without heartbeats.
+    /// Adds a tenant like [`Service::add_tenant`], whose nodes stay ready for an hour without heartbeats. `setup`
+    /// registers a second node, which has no agent that would send them.
     pub(super) async fn add_offender(&mut self, name: &str, setup: &Setup) -> Result<(Caller, u32)> {
         let (caller, agent) = self.add_tenant(name, setup).await?;
         let path = caller.expand("/api/admin/clusters/{cluster}")?;

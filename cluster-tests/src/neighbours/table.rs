@@ -44,7 +44,7 @@ pub(super) struct Setup {
     pub(super) cluster: Vec<Case>,
     /// The requests that fill the first cluster, which has an agent.
     pub(super) objects: Vec<Case>,
-    /// The requests that only offenders send in addition.
+    /// The requests that create large objects. Only offenders send them, after those of `objects`.
     pub(super) large_objects: Vec<Case>,
 }
 
@@ -60,7 +60,8 @@ pub(super) struct History {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Case {
-    /// The method and the path. In the files, several lines are several cases that are otherwise the same.
+    /// The method and the path. In the YAML files this field may have several lines. Each line then becomes a case, and
+    /// these cases share all other fields.
     pub(super) send: String,
     #[serde(rename = "as")]
     pub(super) sender: Sender,
@@ -87,7 +88,7 @@ pub(super) struct Case {
     pub(super) endless: bool,
     /// Whether the request is already so large that an offender does not send it often.
     pub(super) large: bool,
-    /// The bodies that cost this route most.
+    /// The request bodies that are the most costly for this route to handle.
     pub(super) huge: Vec<String>,
     /// How many slow requests each offender keeps open. The default is one.
     pub(super) copies: Option<usize>,
@@ -95,7 +96,7 @@ pub(super) struct Case {
     pub(super) announce: Option<usize>,
 }
 
-/// Whose credential a request has.
+/// Whose credential a request has. Each variant names the template variable that holds the credential.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Sender {

@@ -1,5 +1,5 @@
 //! Expands the templates in the requests of the noisy-neighbour test. `{name}` is replaced by a variable. `<N*TEXT>`
-//! repeats a text N times, with `#` for the index, so `<3*a#,>` is `a0,a1,a2,`.
+//! repeats a text N times, with its first `#` replaced by the index, so `<3*a#,>` is `a0,a1,a2,`.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

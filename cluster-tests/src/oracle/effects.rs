@@ -65,8 +65,8 @@ fn group_writes_by_value(history: &History, bug: OracleBug) -> BTreeMap<&str, Ve
     writers
 }
 
-/// Returns the objects and revisions at which each value was written. Reports changes that keep the value, in
-/// collections that only our clients write.
+/// Returns the objects and revisions at which each value was written. In collections that only the test's clients
+/// write, a change that keeps the value is reported as a phantom.
 fn collect_effects<'a>(
     history: &History,
     replay: &'a Replay,
@@ -156,8 +156,8 @@ fn violation(
     Violation::new(promise, check, explanation).of(operation.id).through(operation.replica).at(revision)
 }
 
-/// Reports acknowledged writes that had no effect, if their answers have no revision. The replay checks those with a
-/// revision.
+/// Reports acknowledged writes that had no effect, if their answers have no revision. Writes whose answers have a
+/// revision are checked in the module `replay`.
 fn check_lost_writes(history: &History, replay: &Replay, writers: &[&Operation], findings: &mut Findings) {
     for operation in writers {
         let (Outcome::Object(seen), Some(object)) = (&operation.outcome, operation.request.object()) else { continue };

@@ -1,6 +1,8 @@
-//! Checks histories with several epochs. An operator begins a new epoch by recovering a control plane. The parts of the
-//! history before and after it are checked separately, since no watch shows what happened in between. What was
-//! acknowledged in one part must not be missing in the next.
+//! Checks histories with several epochs. A *history* is the record of all requests and watches of clients. An operator
+//! begins a new *epoch* by recovering a control plane that has lost its quorum.
+//!
+//! The parts of the history before and after the recovery are checked separately, since no watch shows what happened in
+//! between. What was acknowledged in one part must not be missing in the next.
 //!
 //! In general, a recovery may give up writes that only the lost replicas had. The harness makes sure that an intact
 //! replica has all writes, so here none may be lost.

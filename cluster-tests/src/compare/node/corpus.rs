@@ -151,8 +151,10 @@ impl Case {
     }
 }
 
-/// Gives each container the test image, the program that records what the container sees, and the volume `/trace`. The
-/// init containers and `main` run in a defined order, so they share one journal file.
+/// Gives each container the test image, the program that records what the container sees, and the volume `/trace`.
+///
+/// The program also notes events such as signals in a *journal* file. The init containers and the container `main` run
+/// in a defined order, so they share one journal. Each other container has its own.
 pub(super) fn complete_containers(spec: &mut Value) {
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {

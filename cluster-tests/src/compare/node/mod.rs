@@ -2,8 +2,10 @@
 //! status and Events, and what their containers see. `docs/extend/comparisons.md` describes it.
 //!
 //! A *case* is a Pod with a list of patches. It goes through *stages*: its start, each patch, and its deletion. A
-//! *view* is what a user sees at the end of a stage, as a set of lines. A *mutant* is a random combination of cases. In
-//! this module, `theirs` is the kubelet's view and `ours` is the agent's view.
+//! *view* is what a user sees at the end of a stage, as a set of lines. A *mutant* is a random combination of cases.
+//! The *recording* is a file with the views of a real kubelet. A difference is *deliberate* if a pattern in
+//! `src/objects/differences.yaml` matches its line. In this module, `theirs` is the kubelet's view and `ours` is the
+//! agent's view.
 
 mod corpus;
 mod recording;
@@ -37,7 +39,8 @@ const AGENT: u8 = 3;
 const KUBELET: u8 = 4;
 /// The number of Pods that run at the same time.
 const WIDTH: usize = 30;
-/// How many lines from inside containers the report shows, among the lines that differ in the same cases.
+/// The report groups the lines that differ in the same cases. Of the lines that say what a container sees, it shows
+/// this many in each group.
 const INSIDE_SHOWN: usize = 8;
 
 /// The waits for a node whose views are not known in advance. A kubelet notices some changes only after seconds.
@@ -73,8 +76,8 @@ pub struct Report {
     equal: usize,
     /// The cases in which each deliberate difference was found.
     deliberate: BTreeMap<String, BTreeSet<String>>,
-    /// Maps each line that differs without an excuse to the cases in which it does, as `CASE/STAGE` with the first such
-    /// stage.
+    /// Maps each line whose difference is not deliberate to the cases in which it differs, as `CASE/STAGE` with the
+    /// first such stage.
     findings: BTreeMap<String, Vec<String>>,
     /// The number of cases with a difference that is not deliberate.
     different: usize,
@@ -164,8 +167,9 @@ fn subtract<'a>(theirs: &'a View, ours: &'a View) -> impl Iterator<Item = String
     theirs_only.chain(ours.difference(theirs).map(|line| format!("agent: {line}")))
 }
 
-/// Returns the deliberate difference that explains a line, in a stage in which the agent shows `ours`. A pattern that
-/// ends in `/end` applies only after the agent has ended the deleted Pod.
+/// Returns the deliberate difference that explains a line, in a stage in which the agent shows `ours`.
+///
+/// A pattern in `exceptions` that ends in `/end` applies only after the agent has ended the deleted Pod.
 fn explain<'a>(exceptions: &'a Exceptions, case: &str, line: &str, ours: &View) -> Option<&'a str> {
     let difference = exceptions.explain_line(case, line);
     if difference.is_none() && ours.contains(view::DELETED) {
@@ -175,7 +179,7 @@ fn explain<'a>(exceptions: &'a Exceptions, case: &str, line: &str, ours: &View) 
 }
 
 /// Sets up the hosts by running the commands of the manual, and returns them with a client of their Kubernetes API. If
-/// there is a kubelet, the API is that of a tenant's cluster.
+/// there is a kubelet, the API is that of the tenant's cluster which `kubelets.md` creates.
 async fn start_cluster(has_kubelet: bool) -> Result<(Hosts, Client)> {
     let hosts = Hosts::start(if has_kubelet { 6 } else { 3 }).await?;
     hosts.follow_page("docs/start/provisioning.md").await?;

@@ -2,9 +2,9 @@
 //! that has no kubelet. A *view* is the set of lines that describe a Pod at the end of a *stage* (its start, a patch,
 //! or its deletion).
 //!
-//! In the file, a line `# NAME HASH` begins a case, and `## N` begins a stage. To keep the file short, a stage lists
-//! only the lines that it adds to (`+`) and removes from (`-`) a predicted view. The predictions use the case `plain`,
-//! the simplest Pod:
+//! In the file, a line `# NAME HASH` begins a *case* (a Pod with its patches), and `## N` begins a stage. To keep the
+//! file short, a stage lists only the lines that it adds to (`+`) and removes from (`-`) a predicted view. The
+//! predictions use the case `plain`, the simplest Pod:
 //!
 //! - The first stage is predicted to equal the plain Pod's first stage.
 //! - The last stage is predicted to change the stage before it as the deletion changed the plain Pod.

@@ -1,6 +1,7 @@
-//! [`Node`]: runs a case on one node, which is either the node agent or a kubelet. It creates the case's Pod, patches
-//! it and deletes it. Each of these steps begins a *stage*, during which it polls the Pod's *view*: the lines that
-//! describe what a user sees.
+//! [`Node`]: runs a *case* (a Pod with a list of patches) on one node, which is either the node agent or a kubelet.
+//!
+//! The case's Pod is created, patched and deleted. Each of these steps begins a *stage*, during which `Node` polls the
+//! Pod's *view*: the lines that describe what a user sees.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -23,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The times that decide when a stage ends.
 pub(super) struct Patience {
-    /// A stage ends once the Pod is at rest and its view has not changed for this time.
+    /// A stage ends once the Pod is *at rest* (in a state that it stays in or keeps returning to) and its view has not
+    /// changed for this time.
     pub quiet: Duration,
     /// A stage ends after this time at the latest.
     pub limit: Duration,
@@ -167,7 +169,8 @@ impl Node {
             let is_expected_failure = case.unhealthy && text(&event["message"]).contains("probe failed");
             event["reason"] != "Unhealthy" || is_expected_failure
         });
-        // The scheduler writes these Events, and they depend on the other nodes.
+        // The scheduler writes `FailedScheduling`, which depends on the other nodes. A kubelet reports "not registered"
+        // for a ConfigMap or Secret that it does not track at that moment, which depends on timing.
         events.retain(|event| event["reason"] != "FailedScheduling");
         events.retain(|event| !text(&event["message"]).ends_with("not registered"));
         Ok(events)
@@ -199,8 +202,10 @@ impl Node {
         Ok(reply.status.is_success())
     }
 
-    /// Creates the directory that the containers of a Pod mount as `/trace`, and returns its path. It has their script,
-    /// their journal, and the IDs of the host's Linux namespaces.
+    /// Creates the directory that the containers of a Pod mount as `/trace`, and returns its path.
+    ///
+    /// The directory has the containers' script, the journal in which they note events such as signals, and the IDs of
+    /// the host's Linux namespaces.
     fn create_trace(&self, pod: &str) -> std::io::Result<PathBuf> {
         let trace = self.files.join(TRACES).join(pod);
         std::fs::create_dir_all(&trace)?;

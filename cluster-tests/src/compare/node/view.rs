@@ -77,8 +77,8 @@ fn describe_status(pod: &Value, events: &[Value]) -> Vec<String> {
     lines
 }
 
-/// Returns the lines that the containers have written into their directory: what each container sees, and the
-/// journals.
+/// Returns the lines that the containers have written into their directory: what each container sees, and the journals
+/// in which containers note events such as signals.
 fn read_trace(trace: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     for file in std::fs::read_dir(trace).into_iter().flatten().flatten() {
