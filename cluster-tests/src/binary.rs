@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-/// The oldest supported minor version of kubectl 1.
+/// The minor version of the oldest supported kubectl: 32 stands for kubectl 1.32.
 const KUBECTL_MINOR_MIN: u64 = 32;
 
 /// Returns the `quiltd` to test: `QUILTD_BIN`, or the one beside this test's own build, rebuilt if necessary.

@@ -47,7 +47,7 @@ impl Mock {
         Ok(mock)
     }
 
-    /// Starts a store whose bucket has a copy of the files below `root`.
+    /// Starts a server whose bucket has a copy of the files below `root`.
     pub async fn start_with_files(root: &Path) -> Result<Self> {
         let mock = Self::start().await?;
         for file in files::walk(root)?.iter().filter(|path| path.is_file()) {
@@ -61,7 +61,7 @@ impl Mock {
         self.state.lock().expect("no panic")
     }
 
-    /// Returns the keys of the objects that contain `part`.
+    /// Returns the object keys that contain `part`.
     pub fn keys_with(&self, part: &str) -> Vec<String> {
         self.state().objects.keys().filter(|key| key.contains(part)).cloned().collect()
     }

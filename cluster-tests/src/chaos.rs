@@ -5,8 +5,9 @@
 //! whether it took effect.
 //!
 //! Two more rules are checked in every scenario. A majority of replicas that can reach each other must serve (module
-//! `majority`), and a replica's reported health must agree with its service (module `health`). A run is
-//! [void](crate::fault::Void), which means that it proves nothing, only for a cause in the harness or its host.
+//! `majority`), and a replica must report itself as healthy if it serves requests, and not if it cannot (module
+//! `health`). A run is [void](crate::fault::Void), which means that it proves nothing, only for a cause in the test
+//! harness or on its host. Any other error fails the run.
 
 mod bystanders;
 pub mod command;

@@ -1,6 +1,8 @@
-//! [`Case`]: the measurements of the store's benchmark, and the names of the rows that each adds to the result.
+//! [`Case`]: the measurements of the benchmark of quiltd's key-value store, and the names of the rows that each adds to
+//! the result.
 //!
-//! A *slice* is a few seconds of load on one *side*: quiltd, or the *peer* that it is compared with, usually etcd.
+//! A *row* is one measured quantity in the table of results. A *slice* is a few seconds of load on one *side*: quiltd,
+//! or the *peer* that it is compared with, usually etcd.
 
 use wildmatch::WildMatchPattern;
 

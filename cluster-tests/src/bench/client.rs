@@ -47,7 +47,7 @@ pub struct Dial {
     pub servers: Vec<String>,
     /// The CA certificate (PEM).
     pub ca_pem: String,
-    /// The admin key of quiltd. etcd needs none here.
+    /// The bearer token for quiltd, such as the admin key or a tenant's key. etcd needs none here.
     pub token: Option<String>,
 }
 

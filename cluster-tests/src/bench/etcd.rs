@@ -12,7 +12,8 @@ use super::client::{Dial, Side};
 use crate::cluster::free_address;
 use crate::process::Process;
 
-/// Differences from etcd's defaults: space for a long run, the same history as quiltd, and fewer log messages.
+/// Differences from etcd's defaults: space for a long run, compaction of revisions older than ten minutes, and fewer
+/// log messages.
 pub const FLAGS: [&str; 4] = [
     "--quota-backend-bytes=8589934592",
     "--auto-compaction-mode=periodic",

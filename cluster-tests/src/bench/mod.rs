@@ -1,11 +1,14 @@
-//! The benchmarks. The basic one measures quiltd's store side by side with etcd, as clients see both: three processes
-//! each, on one host and one disk, with TLS everywhere and the same load from the same client code.
+//! The benchmarks.
+//!
+//! The basic one measures quiltd's key-value store side by side with etcd, as clients see both: three processes each,
+//! on one host and one disk, with TLS everywhere and the same load from the same client code.
 //!
 //! Absolute times depend on the host, so the results are ratios and counts. A *slice* is a few seconds of load on one
 //! *side*: quiltd, or the *peer* that it is compared with. A slice of each side, one right after the other, make a
-//! *pair* ([`pairs`]), and a *row* of the result sums up one quantity over all pairs. The disk is probed before each
-//! slice ([`probe`]), and pairs whose probes differ too much are discarded and counted. The load comes from a separate
-//! process ([`load`]) that also measures the servers' resource usage ([`usage`]).
+//! *pair* ([`pairs`]), and a *row* of the result sums up one quantity over all pairs. The disk's sync time is measured
+//! before each slice ([`probe`]). A pair of slices that write is discarded if its two sync times differ too much, and
+//! the result says how many were. The load comes from a separate process ([`load`]) that also measures the servers'
+//! resource usage ([`usage`]).
 //!
 //! [`run`] is the benchmark of the store. [`api`], [`quilt`], [`schedule`], [`upstream`], [`node`] and [`churn`] are
 //! the other benchmarks.

@@ -1,6 +1,8 @@
 //! Benchmarks a node with real containers: first with `quiltd agent`, and then with upstream's kubelet, kube-proxy and
-//! CoreDNS. Both run on test hosts with the same containerd and three replicas of quiltd. The hosts' script
-//! `measure-node` does each step.
+//! CoreDNS.
+//!
+//! Both run on simulated hosts (Linux namespaces) with the same containerd and three replicas of quiltd. The script
+//! `cluster-tests/src/hosts/bin/measure-node` does each step and prints its figures.
 
 use std::time::Duration;
 
@@ -27,7 +29,8 @@ enum Side {
     Kubelet,
 }
 
-/// A script that removes what the manual's page on kubelets has deployed, except for one CoreDNS on the measured node.
+/// A script that removes what the commands of `docs/start/kubelets.md` have deployed, except for one CoreDNS on the
+/// measured node.
 const AFTER_KUBELETS_PAGE: &str = r#"kubectl delete deployment/nginx-deployment service/nginx-service
     kubectl patch deployment coredns -n kube-system \
         -p '{"spec": {"replicas": 1, "template": {"spec": {"nodeSelector": {"kubernetes.io/hostname": "host-4"}}}}}'

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::client::Client;
 use super::load::Work;
 
-/// Stands for the text of each object in its prepared content.
+/// The placeholder in an object's prepared JSON. Each request replaces it with a text of its own.
 pub const TEXT: &str = "TEXT OF EACH OBJECT";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -92,8 +92,8 @@ impl Objects {
 mod tests {
     use super::*;
 
-    /// The prepared text is an object with its name and its own text. Slices do not share names of new objects, but
-    /// read the same ones.
+    /// A request body is valid JSON with the object's name and text filled in. Slices do not share names of new
+    /// objects, but read the same ones.
     #[test]
     fn objects_are_prepared() {
         let objects = Objects::new("/apis/x/v1/things", "p", &json!({"spec": {"a": 1, "text": TEXT, "z": [2]}}));

@@ -1,7 +1,8 @@
 //! The command-line options and the output that all benchmarks share.
 //!
 //! A *slice* is a few seconds of load on one set of servers. A *pair* is a slice on quiltd and one on the system that
-//! it is compared with. A *row* is one measured quantity in the table of results.
+//! it is compared with. A *row* is one measured quantity in the table of results. A *case* is one kind of load, which
+//! yields one or more rows.
 
 use std::io::Read as _;
 use std::path::PathBuf;
@@ -35,7 +36,7 @@ pub struct Common {
     /// Also write the rows to this file, as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// How the binaries were built, for the result.
+    /// A description of how the binaries were built, which is printed with the results.
     #[arg(long, value_name = "TEXT", default_value = "as given by QUILTD_BIN")]
     built: String,
 }
@@ -85,7 +86,8 @@ impl Common {
         std::fs::write(path, text).with_context(|| format!("{} cannot be written", path.display()))
     }
 
-    /// Writes rows that are not paired, like [`Common::write_json`]. `sizes` are facts about the run.
+    /// Writes the rows of a benchmark without pairs of slices, like [`Common::write_json`]. `sizes` is a JSON object
+    /// with facts about the run, which are written beside those of `build`.
     pub fn write_rows(&self, rows: &impl Serialize, build: &Build, sizes: Value) -> Result<()> {
         let mut about = json!(build);
         if let (Some(about), Value::Object(sizes)) = (about.as_object_mut(), sizes) {
@@ -98,10 +100,11 @@ impl Common {
 /// What to measure, in every benchmark.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Selection {
-    /// Only rows whose name contains this, and the steps that they need. * stands for anything. Can be repeated.
+    /// Measure only the rows of the results whose name contains this, with the steps that they need. * stands for
+    /// anything. Can be repeated.
     #[arg(long = "row", value_name = "PATTERN")]
     pub rows: Vec<String>,
-    /// Few and short slices, and a tenth or so of all sizes: for a first look, and not for published results.
+    /// Few and short measurements, and a tenth or so of all sizes: for a first look, and not for published results.
     #[arg(long)]
     pub quick: bool,
 }
@@ -119,10 +122,10 @@ impl Selection {
 pub struct Options {
     #[command(flatten)]
     pub selection: Selection,
-    /// Fit the run into about this time, with shorter and then fewer slices.
+    /// Fit the run into about this time, with shorter and then fewer slices (a slice is a few seconds of load).
     #[arg(long, value_name = "N")]
     pub minutes: Option<u64>,
-    /// The number of pairs of slices of each case.
+    /// How often each load is measured, each time with one slice on quiltd and one on what it is compared with.
     #[arg(long, value_name = "N")]
     pub pairs: Option<usize>,
     /// End each slice of reads or writes after this many requests, without a warm-up, instead of after a time.

@@ -1,6 +1,9 @@
 //! Benchmarks the Quilt API with many nodes: what heartbeats, registrations, placements and manifests cost the servers,
 //! and whether any node or placement is affected when the leader is killed.
 //!
+//! The *Quilt API* is quiltd's own REST API. A *placement* is one replica of a workload on a node, which Kubernetes
+//! calls a Pod. A *manifest* is a set of Kubernetes objects that one request applies.
+//!
 //! All results are CPU time and memory of the servers, and counts. They depend far less than response times on what
 //! else the host does.
 

@@ -1,4 +1,7 @@
 //! Formats the results of a benchmark as a table for people and as JSON.
+//!
+//! A *case* is one measurement, and each quantity that it measures is a *row*. The *peer* is what quiltd is compared
+//! with: etcd, or another build of quiltd.
 
 use std::fmt::Write as _;
 
@@ -14,7 +17,7 @@ pub struct Results {
     /// The results of the cases, in the order in which they ran.
     pub measured: Vec<Measured>,
     pub peer: Option<Peer>,
-    /// How syncs were counted.
+    /// How the servers' calls of `fsync` and `fdatasync` were counted.
     pub syncs: Option<Method>,
 }
 

@@ -1,5 +1,8 @@
-//! Runs the benchmark of the store. It starts two *sides* once: quiltd, and the *peer* that it is compared with. It
-//! then measures case by case, alternating between the two in *slices*, each a few seconds of load.
+//! Runs the benchmark of the key-value store. It starts two *sides* once: quiltd, and the *peer* that it is compared
+//! with.
+//!
+//! It then takes one measurement (a *case*) after the other, alternating between the two sides in *slices*, each a few
+//! seconds of load. Each case adds *rows* to the table of results.
 
 use std::time::Duration;
 
@@ -23,7 +26,7 @@ pub struct Plan {
     /// Patterns that select rows by a part of their name. All rows are measured if there is none.
     pub patterns: Vec<String>,
     pub slices: Slices,
-    /// How often each side loses its leader in each way.
+    /// How often each side loses its leader in each of three ways: by a kill, a pause and a transfer.
     pub losses: usize,
     /// Whether slow cases run without being requested by name.
     pub long: bool,
@@ -206,7 +209,8 @@ async fn measure_idle(sides: &Sides, case: &Case) -> Result<Measured> {
     Ok(Measured::counted(rows.into_iter().flatten().collect(), 1))
 }
 
-/// Returns the peak memory of a server in the whole run. A server's peak starts again from zero after a kill.
+/// Returns, for each side, the highest peak memory of any of its servers in the whole run. A server's peak starts again
+/// from zero after a kill.
 fn measure_peak_memory(sides: &Sides) -> Result<Option<Measured>> {
     let mib = |servers: &Servers| usage::peak_rss_kib(&servers.pids()).map(|kib| kib as f64 / 1_024.0);
     let pair = Pair { ours: mib(&sides.ours)?, peer: sides.peer.as_ref().map(mib).transpose()? };

@@ -92,7 +92,7 @@ pub(crate) async fn stop_backups(cluster: &Cluster) -> Result<()> {
     change_if_known(cluster, "/api/admin/backups/schedule", &json!({"every_seconds": 0})).await
 }
 
-/// Patches a setting. A 404 is accepted, since earlier releases do not have the route.
+/// Patches a setting. A 404 is accepted, since earlier releases of quiltd do not have the route.
 async fn change_if_known(cluster: &Cluster, path: &str, change: &Value) -> Result<()> {
     until(path, || async {
         let reply = cluster.admin(1)?.patch(path, change).await?;
@@ -199,8 +199,8 @@ impl Servers {
             Self::Quiltd(cluster) => cluster.wait_ready(id(cluster, server)?).await,
             Self::Etcd(etcd) => {
                 until("a member that serves", || async {
-                    // The leader has to confirm this read, which is also the condition for a replica of quiltd to be
-                    // ready.
+                    // The leader has to confirm a linearizable read. A replica of quiltd is likewise ready only once
+                    // the leader confirms its reads.
                     let reading = async {
                         let mut client = etcd.dial.connect(server).await?;
                         Ok(client.get("bench/ready".to_owned(), Freshness::Linear).await.map(drop)?)

@@ -1,6 +1,9 @@
-//! Runs slices of load and compares them. A *slice* is a short measurement of one set of servers, run in a process of
-//! its own. Slices of quiltd and of its *peer* (the system that it is compared with) alternate, and two neighbouring
-//! ones are a *pair*.
+//! Runs slices of load and compares them.
+//!
+//! A *slice* is a short measurement of one set of servers, run in a process of its own. Slices of quiltd and of its
+//! *peer* (the system that it is compared with) alternate, and two neighbouring ones are a *pair*.
+//!
+//! A *case* is one kind of load. Each quantity that it measures becomes a *row* in the table of results.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -43,7 +46,7 @@ pub struct Slices {
     /// If set, a slice ends after this many requests of all clients together, instead of after `length`.
     pub requests: Option<u64>,
     pub keys: u64,
-    /// Requests due per second, for an open loop.
+    /// If set, this many requests are due per second, whether or not earlier ones are answered (an open loop).
     pub rate: Option<u64>,
     /// The directory for the servers' data.
     pub under: PathBuf,
@@ -76,7 +79,8 @@ pub(super) struct Load<'a> {
     pub(super) work: Work,
     /// If set, these objects are written and read through the Kubernetes API, instead of keys.
     pub(super) objects: Option<Objects>,
-    /// The credential of the requests. By default, objects use the tenant's key, and keys the admin's.
+    /// The credential of the requests. By default, requests to the Kubernetes API use the tenant's API key, and
+    /// requests to the key-value service use the admin key.
     pub(super) token: Option<String>,
 }
 
@@ -111,7 +115,7 @@ pub struct Measured {
     /// The case's name in the remarks after the table. A case without a name gets no remarks.
     pub name: String,
     pub rows: Vec<Row>,
-    /// What the second column shows, if it is not the peer.
+    /// What quiltd's values are compared with in the table, if that is not the peer.
     pub baseline: Option<&'static str>,
     /// The number of valid pairs.
     pub pairs: usize,
@@ -128,7 +132,7 @@ pub struct Measured {
 }
 
 impl Measured {
-    /// Creates the result of a case that counts rather than times, so that no pair is discarded.
+    /// Creates the result of a case that does not probe the disk's sync time, and so discards no pair.
     pub(super) fn counted(rows: Vec<Row>, pairs: usize) -> Self {
         Self { rows, pairs, ..Self::default() }
     }

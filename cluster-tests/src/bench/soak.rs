@@ -1,5 +1,7 @@
-//! The long measurements of the store's benchmark: memory after a million writes and after half as many more,
-//! unnecessary elections, the start of a server with a gigabyte of data, idle watches, and idle servers.
+//! The long measurements of the key-value store's benchmark.
+//!
+//! They are the memory after a million writes and after half as many more, unnecessary elections, the start of a server
+//! with a gigabyte of data, idle watches, and idle servers.
 
 use std::time::{Duration, Instant};
 
@@ -31,8 +33,7 @@ const IDLE: Duration = Duration::from_secs(15);
 /// A pause after a start or after opening watches.
 const REST: Duration = Duration::from_secs(3);
 
-/// The number of watches is divided by this before connections are opened for them, so that a connection carries this
-/// many times as many watches as it carries clients in other measurements.
+/// Idle watches get only one connection where the same number of clients in other measurements would get this many.
 const WATCHES_SHARE: usize = 10;
 
 const KIB: f64 = 1_024.0;

@@ -39,7 +39,8 @@ pub fn of(pids: &[u32]) -> Result<Usage> {
     let mut sum = Usage::default();
     for pid in pids {
         sum.cpu_us += cpu_us(&format!("/proc/{pid}/stat"))?;
-        // Only the process's owner and root may read this file. Without it, the row of written bytes is omitted.
+        // Only the process's owner and root may read this file. If it cannot be read, the process adds no written
+        // bytes.
         if let Ok(io) = Io::from_file(format!("/proc/{pid}/io")) {
             sum.written_bytes += io.write_bytes;
         }

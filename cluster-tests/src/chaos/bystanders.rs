@@ -1,8 +1,8 @@
 //! [`Bystanders`]: checks that no Pod is evicted because of a fault of the control plane.
 //!
-//! The bystanders are the Pods of a separate tenant's cluster, on two simulated nodes that never fail. The nodes know
-//! only the replica that leads at first. Their cluster evicts Pods after seven seconds without a heartbeat, so that a
-//! short outage has the effect that a long one has with the default settings.
+//! The bystanders are the Pods of a separate tenant's cluster, on two simulated nodes that never fail. The nodes send
+//! their heartbeats only to the replica that is the leader at the start. Their cluster evicts Pods after seven seconds
+//! without a heartbeat, so that a short outage has the effect that a long one has with the default settings.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,7 +33,10 @@ pub(super) struct Bystanders {
 }
 
 impl Bystanders {
-    /// Runs a Pod without an owner on each node, and a Quilt workload.
+    /// Runs a Pod without an owner on each node, and two more Pods as a workload of quiltd's own REST API.
+    ///
+    /// If `planted` is the deliberate bug `HeartbeatsLost`, one node stops its heartbeats, so that this check must
+    /// fail.
     pub(super) async fn start(cluster: &Cluster, planted: Option<Planted>) -> Result<Self> {
         let leader = until("a leader", || cluster.presumed_leader()).await?;
         let settings = json!({"name": "bystanders", "pod_cidr": "10.99.0.0/16",

@@ -2,7 +2,8 @@
 //! prints the results and sets the exit code. It also starts the simulation and the mutants.
 //!
 //! A *mutant* is a deliberately planted bug that the tests must catch. A *world* is one simulated control plane,
-//! determined by a seed. A run is *void* if it proves nothing.
+//! determined by a seed. A run is *void* if it proves nothing. A *promise* is a guarantee that quiltd documents, and
+//! the *oracle* checks the promises against what clients saw.
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -25,8 +26,8 @@ use crate::{bench, mutants};
 
 /// Injects named faults into a real control plane while clients use it, and checks what they saw.
 ///
-/// Exit codes: 0 every promise held, 1 a promise was broken, 2 usage, 3 nothing was broken, but a run proves nothing
-/// (void).
+/// Exit codes: 0 every promise (documented guarantee of quiltd) held, 1 a promise was broken, 2 usage, 3 nothing was
+/// broken, but a run proves nothing (void).
 #[derive(Debug, Parser)]
 #[command(
     name = "chaos",
@@ -39,8 +40,8 @@ pub struct Args {
     /// The seed of everything random. With --minutes, further runs use the next seeds.
     #[arg(long, default_value_t = 1, value_name = "N")]
     seed: u64,
-    /// Repeat with new seeds for this time. By default every scenario runs once. With --simulate: how long a busy world
-    /// is under faults.
+    /// Repeat with new seeds for this time. By default every scenario runs once. With --simulate: the virtual minutes
+    /// under faults with --pace busy (10 times as many with usual, 60 with quiet).
     #[arg(long, value_name = "M", value_parser = parse_minutes)]
     minutes: Option<f64>,
     /// Run one control plane for all of --minutes, under random faults of the scenarios, one after the other.
@@ -64,25 +65,26 @@ pub struct Args {
     /// The directory for the report and the files of failed runs. By default a new temporary directory.
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Run only the scenarios with lasting faults, and print a table of what clients saw and what the status said.
+    /// Run only the scenarios whose faults outlast every timeout, and print a table of what clients saw and what the
+    /// replicas' status said.
     #[arg(long, conflicts_with_all = ["minutes", "simulate", "mutants"])]
     table: bool,
-    /// Put this etcd under the same faults of links, for the last column of the table.
+    /// Put this etcd under the same network faults, for the last column of the table.
     #[arg(long, value_name = "PATH", requires = "table")]
     etcd: Option<PathBuf>,
     /// List all scenarios.
     #[arg(long)]
     list: bool,
-    /// Simulate instead: the seeds A..B in one process and in virtual time.
+    /// Instead of a real control plane, run a simulated one for each of --seeds, in one process and in virtual time.
     #[arg(long, requires = "seeds", conflicts_with = "mutants")]
     simulate: bool,
     /// The seeds to simulate. Those that once failed are run first.
     #[arg(long, value_name = "A..B")]
     seeds: Option<String>,
-    /// Simulate all worlds at this pace. By default each seed has its own.
+    /// How often requests and faults occur in every simulated control plane. By default each seed has its own pace.
     #[arg(long, value_name = "PACE", requires = "simulate", value_parser = ["busy", "usual", "quiet"])]
     pace: Option<String>,
-    /// Write everything that happens in the world of one simulated seed to a file.
+    /// Write everything that happens in the simulation of one seed to a file.
     #[arg(long, value_name = "FILE", requires = "simulate")]
     trace: Option<PathBuf>,
     /// Run the mutants (planted bugs) instead. Each must be caught.
@@ -139,7 +141,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Runs all mutants: mistakes of the oracle, and bugs planted into the simulation and into the crates.
+/// Runs all mutants: those in the oracle, those in the unit tests of quiltd's crates, and those in the simulation.
 fn run_mutants(args: &Args) -> ExitCode {
     let trials = mutants::oracle();
     let mut all_caught = trials.iter().all(|trial| trial.caught.is_some());
@@ -352,7 +354,8 @@ async fn run_scenarios(args: &Args, chosen: &[&'static Scenario]) -> Result<u8> 
     Ok(report.outcome.code())
 }
 
-/// Removes the scenarios that have an impossible fault, and returns a line for each that names those faults.
+/// Removes the scenarios that have a fault which cannot be injected in this run, and returns a line for each that names
+/// those faults.
 fn remove_scenarios(chosen: &mut Vec<&Scenario>, is_impossible: fn(Fault) -> bool, why: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for scenario in chosen.extract_if(.., |scenario| scenario.faults().any(is_impossible)) {

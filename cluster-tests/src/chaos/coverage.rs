@@ -7,7 +7,8 @@ use std::fmt::Write;
 use super::scenario::{SCENARIOS, Scenario};
 use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G19, G20, G21, G22, G23};
 
-/// Maps each promise to the kinds of faults under which at least one scenario must test it.
+/// Maps each promise to the kinds of faults under which at least one scenario must test it. `docs/operate/chaos.md`
+/// lists the promises by their numbers, such as G1.
 pub const REQUIRED: &[(Promise, &[&str])] = &[
     (G1, ALL),
     (G2, &["pause", "clock", "cut", "membership", "kill"]),
@@ -30,6 +31,10 @@ pub const REQUIRED: &[(Promise, &[&str])] = &[
 ];
 
 /// All kinds of faults.
+///
+/// Under `absence`, a follower is down until the others have purged the log that it needs. Under `cut`, messages
+/// between replicas do not arrive. Under `rot`, bytes of files change. Under `tenant`, a tenant asks for a million
+/// large Pods.
 pub const ALL: &[&str] = &[
     "absence",
     "backups",
@@ -132,7 +137,7 @@ mod tests {
         }
     }
 
-    /// The page matches the table.
+    /// The reference page in the repository matches the table of scenarios.
     #[test]
     fn the_page_is_up_to_date() {
         quilt_test_support::page::check("docs/reference/chaos.md", &page());

@@ -1,6 +1,8 @@
 //! Injects the lasting link faults of a chaos scenario (those that outlast every timeout) into etcd, for comparison
-//! with quiltd. etcd runs with its default timing, behind the same fault proxies, and its answers are recorded in the
-//! same way. Its behaviour is only described, never judged.
+//! with quiltd.
+//!
+//! etcd runs with its default timing, behind the same *fault proxies*, which relay the traffic between members and
+//! inject the faults. Its answers are recorded in the same way. Its behaviour is only described, never judged.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -30,8 +32,8 @@ struct ProxiedEtcd {
     clients: Vec<Client>,
 }
 
-/// Runs the faults of a scenario against etcd, in a new directory below `out`, and returns what clients saw. Returns
-/// `None` unless the scenario begins with a link fault.
+/// Runs the faults of a scenario's first phase against etcd, in a new directory below `out`, and returns what clients
+/// saw. Returns `None` unless the scenario begins with a link fault.
 pub(super) async fn measure_symptoms(
     program: &Path,
     scenario: &Scenario,

@@ -1,5 +1,6 @@
 //! [`Case`]: the measurements of the Kubernetes API benchmark, and the names of the rows that each adds to the result.
-//! A *slice* is a few seconds of load on one set of servers.
+//!
+//! A *row* is one measured quantity in the table of results. A *slice* is a few seconds of load on one set of servers.
 
 use super::super::case::{
     self, Case as Size, Quantity, client_cpu_us, cpu_us, matches, p50, p99, per_second, quantities,
@@ -14,13 +15,13 @@ pub enum What {
     Create,
     /// GET of a `ConfigMap`, compared with linearizable reads in etcd.
     Get,
-    /// New objects of a kind whose schema has rules, compared with `ConfigMaps`.
+    /// New objects of a kind whose schema has CEL validation rules, compared with `ConfigMaps`.
     Rules,
-    /// New `ConfigMaps` of a user whom roles limit, compared with those of the admin.
+    /// New `ConfigMaps` of a user whom RBAC limits, compared with those of the admin.
     Roles,
     /// The time from a custom resource definition to the first object of its kind.
     FirstObject,
-    /// The time to create a cluster with the objects of another.
+    /// The time to create a Kubernetes cluster with the objects of another one in the same control plane.
     Clone,
     /// LIST of many objects.
     List,

@@ -1,5 +1,8 @@
 //! Measures how long it takes to clone a cluster with `quiltd restore --into`, from the start of the command to its
 //! end.
+//!
+//! One control plane serves many Kubernetes clusters. The command creates a new one with the objects of an existing
+//! one.
 
 use std::time::Instant;
 

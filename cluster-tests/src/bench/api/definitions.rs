@@ -93,7 +93,8 @@ pub(super) async fn first_objects(servers: &Servers, count: usize) -> Result<Vec
     Ok(vec![Figure::millis(case::FIRST_OBJECT, &times)])
 }
 
-/// Returns the definition of a kind with twenty typical CEL rules, and the content of a valid object with this text.
+/// Returns the definition of a kind with twenty typical CEL rules, and the content of a valid object whose `spec.text`
+/// is `text`.
 pub(super) fn with_rules(text: &str) -> (Value, Value) {
     let rules = [
         "self.minReplicas <= self.replicas",

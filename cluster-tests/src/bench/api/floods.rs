@@ -43,7 +43,8 @@ enum Flood {
     Lists,
 }
 
-/// Each flood with its full size, and the names of its rows.
+/// Each flood with its full size, and the names of its two rows in the table of results. The size is the number of
+/// connections, resets per second, watches or listing clients.
 const FLOODS: [(Flood, usize, [&str; 2]); 4] = [
     (Flood::SlowConnections, 10_000, ["get-p99-beside-slow-connections", "memory-for-slow-connections"]),
     (Flood::Resets, 100_000, ["get-p99-beside-resets", "memory-for-resets"]),
@@ -54,20 +55,21 @@ pub(super) const COUNT: usize = FLOODS.len();
 
 /// The number of objects in each list, at full size.
 const LISTED: usize = 5_000;
-/// The number of objects that the other client reads.
+/// The number of objects that the client whose latency is measured reads.
 const READ: u64 = 100;
 /// The number of concurrent requests on one connection, which is the most that a replica allows.
 const STREAMS: usize = 250;
 const RESETS_PER_CONNECTION: usize = 1_000;
 const HANDSHAKES_AT_ONCE: usize = 16;
-/// The pause after a flood. The replica takes a while to notice that it is over.
+/// The pause after a flood. The replica takes a while to notice that the flood is over.
 const REST: Duration = Duration::from_secs(1);
 
 pub(super) fn rows() -> impl Iterator<Item = &'static str> {
     FLOODS.into_iter().flat_map(|(_, _, rows)| rows)
 }
 
-/// The runtime of the flood. It stands for another host, so its thread gets only idle CPU time.
+/// The Tokio runtime that sends the flood. A real flood would come from another host, so the runtime's thread has the
+/// lowest CPU priority.
 struct FloodRuntime(Option<Runtime>);
 
 impl FloodRuntime {

@@ -4,7 +4,7 @@
 //! The schemas are as expensive as the control plane accepts, or a little more. It refuses the latter, which takes time
 //! as well.
 //!
-//! A *slice* is a few seconds of the measured client's reads, either alone or while the hostile client runs.
+//! A *slice* is a few seconds of the measured client's writes or reads, either alone or while the hostile client runs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,13 +23,14 @@ use super::case::{self, Case};
 use super::{NAMESPACE, definitions};
 use crate::client::Client;
 
-/// The most pairs of slices, in case the schemas take long.
+/// The most pairs of slices, each with one slice alone and one beside the hostile client. This ends the measurement if
+/// the definitions take long to write.
 const PAIRS_MAX: usize = 100;
 /// The pause after a slice. The server may work on the hostile client's requests for this long after that client stops.
 const REST: Duration = Duration::from_secs(1);
 /// The number of objects that the hostile client creates of each kind.
 const OBJECTS_PER_KIND: usize = 3;
-/// The number of objects that the other client reads.
+/// The number of objects that the measured client reads.
 const READ: u64 = 1_000;
 
 /// Counts what the hostile client has sent and what was refused.

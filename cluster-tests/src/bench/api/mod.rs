@@ -1,9 +1,12 @@
-//! Benchmarks the Kubernetes API of three replicas of quiltd. Writes and reads are compared with those of three members
-//! of etcd on the same host, by the servers' CPU time, with the same clients as in the benchmark of the store.
+//! Benchmarks the Kubernetes API of three replicas of quiltd.
+//!
+//! Writes and reads are compared with those of three members of etcd on the same host, by the servers' CPU time, with
+//! the same clients as in the benchmark of quiltd's key-value store.
 //!
 //! A case without a counterpart in etcd is compared with something simpler on the same replicas, or is only measured.
 //!
-//! A *case* is one measurement, and adds *rows* to the table of results. A *side* is one of the two things compared.
+//! A *case* is one measurement, and adds *rows* to the table of results. A *side* is one of the two things compared. A
+//! *slice* is a few seconds of load on one side.
 
 pub mod backup;
 pub mod case;
@@ -29,7 +32,7 @@ use super::report::Results;
 use super::servers::{Peer, Servers, Sides};
 use super::slices::{self, Load, Measured, Slices};
 
-/// The namespace of objects that are not listed.
+/// The namespace of the cases' objects. Only the case that measures a LIST has a namespace of its own.
 const NAMESPACE: &str = "default";
 /// The number of new custom kinds for which the time to the first object is measured.
 const FIRST_OBJECTS: usize = 20;
@@ -47,7 +50,7 @@ pub struct Plan {
     pub large_kinds: usize,
     /// The size of the request floods that one tenant sends, in percent of their full size.
     pub flood_percent: usize,
-    /// How much data is added to the state before it is backed up.
+    /// How much data is written to the replicas before they are backed up.
     pub backup_mib: u64,
     pub peer: Option<Peer>,
 }
@@ -173,8 +176,8 @@ async fn measure_rules(plan: &Plan, servers: &Servers, case: &Case, say: &mut dy
     Ok(Measured { baseline: Some("a ConfigMap on the same replicas"), ..measured })
 }
 
-/// Runs a measurement with the request limits turned on. Requests are counted and queued, but the limits are too high
-/// to refuse any.
+/// Runs a measurement with quiltd's request limits turned on. Requests are counted and queued, but the limits that are
+/// set here are too high to refuse any.
 async fn with_limits(servers: &Servers, measure: impl Future<Output = Result<Measured>>) -> Result<Measured> {
     let set_enabled = async |enabled: bool| {
         let unlimited = u32::MAX;
@@ -204,7 +207,7 @@ async fn measure_roles(plan: &Plan, servers: &Servers, case: &Case, say: &mut dy
     Ok(Measured { baseline: Some("the admin key on the same replicas"), ..measured })
 }
 
-/// Measures quiltd, and the other build if there is one, and pairs their values.
+/// Measures quiltd. If it is compared with another build of quiltd, measures that build too, and pairs their values.
 async fn measure_each_build(
     sides: &Sides,
     case: &Case,

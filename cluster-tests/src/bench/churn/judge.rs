@@ -1,9 +1,10 @@
 //! Decides whether the samples of a churn run level off, or show a leak. In a *churn run*, objects are created and
 //! deleted for hours while their number stays the same. This module does no I/O.
 //!
-//! The first half of a run is not judged: Kubernetes Events accumulate for an hour, and the history, the Raft log and
-//! deleted clusters reach their retention limits earlier. The *level* of a quarter of the run is a quartile of its
-//! samples. A leak raises both the lower and the upper quartile, and noise mostly moves only one.
+//! The first half of a run is not judged: Kubernetes Events accumulate for an hour, and the earlier versions of
+//! objects, the Raft log and the data of deleted clusters also grow at first, until they reach their retention limits.
+//! The *level* of a quarter of the run is a quartile of its samples. A leak raises both the lower and the upper
+//! quartile, and noise mostly moves only one.
 
 use std::fmt;
 
@@ -14,9 +15,11 @@ use super::sample::Sample;
 /// The fewest samples for a verdict. With fewer, a quarter would have only one.
 pub const SAMPLES_MIN: usize = 8;
 
-/// Caches, each with its fixed limit in MiB. Some take longer than a run to fill, so their growth is no leak, up to
-/// twice the limit: a flush or a large entry exceeds the limit for a moment. Indexes are not listed, because their size
-/// must stay level when the number of objects does.
+/// A replica's caches, by their names in the metric `quiltd_memory_bytes`, each with its fixed limit in MiB.
+///
+/// Some take longer than a run to fill, so their growth is no leak, up to twice the limit: a flush or a large entry
+/// exceeds the limit for a moment. A replica's in-memory indexes are not listed, because their size must stay level
+/// when the number of objects does.
 const BOUNDED_CACHES: [(&str, f64); 8] = [
     ("block_cache", 40.0),
     ("definition_cache", 64.0),

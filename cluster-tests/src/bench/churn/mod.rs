@@ -27,14 +27,14 @@ const SHAPE: Shape = Shape { replicas: 3, agents: 0 };
 const SIZE: usize = 20;
 const ROUNDS_PER_SAMPLE: u32 = 38;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause before a sample. The leader removes the data of deleted clusters every ten seconds, and that work must be
-/// over before the idle CPU time is measured.
+/// The pause before a sample. The workload also deletes whole Kubernetes clusters. The leader removes their data every
+/// ten seconds, and that work must be over before the idle CPU time is measured.
 const SETTLING: Duration = Duration::from_secs(13);
 /// How long the idle CPU time is measured.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// Flags that shorten the retention. With their defaults, log and history would grow for most of the run, and hide what
-/// else grows.
+/// Flags that shorten the retention. With their defaults, the Raft log and the earlier versions of objects would grow
+/// for most of the run, and hide what else grows.
 const RETENTION: [&str; 2] = ["--log-keep=32MiB", "--history-window=5m"];
 
 pub struct ChurnRun {

@@ -89,8 +89,8 @@ pub fn read_series(metrics: &str, name: &str) -> Result<BTreeMap<String, f64>> {
     Ok(series)
 }
 
-/// Returns the size of a data directory without backups. A table that a snapshot shares with the state counts twice, so
-/// that the sum does not depend on the age of the snapshot.
+/// Returns the size of a data directory without backups. An SST file that a Raft snapshot shares with the live RocksDB
+/// database counts twice, so that the sum does not depend on the age of the snapshot.
 fn measure_disk(data_dir: &Path) -> Result<u64> {
     let backups = data_dir.join("backups");
     let paths = files::walk(data_dir)?;

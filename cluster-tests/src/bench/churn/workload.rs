@@ -1,9 +1,9 @@
 //! [`Workload`]: the load of the churn run, a test for leaks that lasts for hours. It creates and deletes clusters,
 //! namespaces, custom resource definitions, Jobs and nodes, and uses no name twice.
 //!
-//! Each *round* fills a new cluster, and adds the same objects to one cluster that lasts for the whole run. In that
-//! cluster the objects are deleted one by one, since the deletion of a cluster would also free what has leaked within
-//! it.
+//! A *cluster* is one of the many Kubernetes clusters that one control plane serves. Each *round* fills a new cluster,
+//! and adds the same objects to one cluster that lasts for the whole run. In that cluster the objects are deleted one
+//! by one, since the deletion of a cluster would also free what has leaked within it.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,5 +1,7 @@
 //! [`Availability`]: a snapshot of the nodes' readiness and of the placements. Neither may change when a leader is lost
 //! while all nodes are alive.
+//!
+//! A *placement* is one replica of a workload on a node, which Kubernetes calls a Pod.
 
 use std::collections::BTreeMap;
 

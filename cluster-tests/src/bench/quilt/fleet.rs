@@ -1,5 +1,8 @@
-//! [`Fleet`]: simulated nodes for benchmarks. Each has a connection of its own and sends the requests that `quiltd
-//! agent` sends, but it runs nothing and has no network of Pods.
+//! [`Fleet`]: simulated nodes for benchmarks. Each has a connection of its own and sends the requests that
+//! `quiltd agent` sends, but it runs nothing and has no network of Pods.
+//!
+//! A *placement* is the name for a Pod in quiltd's own REST API, which the agent uses: one replica of a workload on a
+//! node.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -34,9 +37,9 @@ const OBJECTS_MAX: usize = 64;
 pub(super) const CYCLE: Duration = Duration::from_secs(30);
 /// The pause after a request that no replica has answered.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// The uses of one join token, which is the most that the API allows.
+/// The number of nodes that register with one join token, which is the most that the API allows.
 const TOKEN_USES: usize = 1_000;
-/// The number of concurrent requests, as in the store's benchmark.
+/// The number of concurrent requests, as in the benchmark of the key-value store.
 const AT_ONCE: usize = 256;
 /// The number of concurrent registrations, on all replicas together.
 const JOINING: usize = 96;
@@ -133,7 +136,8 @@ impl Node {
         self.pods.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends a heartbeat. Only the measurements differ from the previous one, as in those of `quiltd agent`.
+    /// Sends a heartbeat. It differs from the previous heartbeat only in the resource usage, as the heartbeats of
+    /// `quiltd agent` do.
     pub async fn beat(&self) -> Result<()> {
         let number = self.beats.fetch_add(1, Ordering::Relaxed);
         let mut body = json!({"state": "ready"});
@@ -190,7 +194,8 @@ impl Node {
     }
 }
 
-/// The list of a node's objects, or with `is_delta` its changes.
+/// The list of a node's objects, or with `is_delta` only the changes since the list whose ETag the request had in
+/// `If-None-Match`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Revisions {
@@ -318,7 +323,8 @@ impl Fleet {
         self.polling.shutdown().await;
     }
 
-    /// Suspends the heartbeats while `work` is measured. The work must end long before the node timeout expires.
+    /// Suspends the heartbeats while `work` is measured. The work must end long before the cluster's
+    /// `node_timeout_secs` have passed, after which a silent node is marked as not ready.
     pub async fn rest<T>(&mut self, work: impl AsyncFnOnce(&mut Self) -> T) -> T {
         self.resting.send_replace(true);
         let done = work(self).await;
@@ -432,7 +438,7 @@ async fn keep_running(node: Arc<Node>, number: usize) {
             }
         }
 
-        // After a failed report the tag is dropped, so that the next poll returns the list at once.
+        // After a failed report the ETag is dropped, so that the next poll returns the list at once.
         known = is_done.then_some(tag);
     }
 }

@@ -1,4 +1,6 @@
 //! The project's goals for the benchmark of the Quilt API: the highest value that each row may show.
+//!
+//! The *Quilt API* is quiltd's own REST API. A *row* is one measured quantity in the table of results.
 
 use super::Value;
 
@@ -10,7 +12,7 @@ pub(super) fn most(row: &str, values: &[Value]) -> Option<f64> {
         // An unchanged heartbeat costs no more than a linearizable read.
         "heartbeat-cpu" => value_of("read-cpu"),
         "registration-cpu" => value_of("configmap-create-cpu").map(|create| 5.0 * create),
-        // A manifest of 200 objects costs at most half as much as applying them one by one.
+        // Applying 200 objects in one request (a manifest) costs at most half as much as applying them one by one.
         "manifest-cpu" => value_of("apply-cpu").map(|apply| 100.0 * apply),
         "leader-memory" => Some(600.0),
         "nodes-not-ready" | "placements-moved" => Some(0.0),

@@ -1,5 +1,9 @@
 //! [`Side`]: the three replicas of one build in the benchmark of the Quilt API, and all steps that are measured on
 //! them.
+//!
+//! The *Quilt API* is quiltd's own REST API. In it, a *workload* is a number of copies of one command, and a
+//! *placement* is one of those copies, which Kubernetes calls a Pod. A *manifest* is a set of Kubernetes objects that
+//! one request applies. A *row* is one measured quantity in the table of results.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,7 +30,7 @@ const FIRST_SHARE: usize = 10;
 const HEARTBEAT: Duration = Duration::from_secs(10);
 /// How long a request is repeated to measure its cost.
 const BURST: Duration = Duration::from_secs(6);
-/// The number of clients of linearizable reads, as in the store's benchmark.
+/// The number of clients of linearizable reads, as in the benchmark of the key-value store.
 const READERS: usize = 256;
 /// The number of keys that they read.
 const KEYS: usize = 1_000;
@@ -34,7 +38,7 @@ const KEYS: usize = 1_000;
 const CREATES: usize = 2_000;
 /// The number of documents in a manifest.
 const DOCUMENTS: usize = 200;
-/// The number of manifests.
+/// The number of manifests that are applied.
 const MANIFESTS: usize = 10;
 /// The number of concurrent requests of the tenant.
 const AT_ONCE: usize = 32;
@@ -59,7 +63,8 @@ const WITH_PLACEMENTS: [&str; 9] = [
 ];
 /// The default time without a heartbeat after which a node is not ready.
 const SILENCE: Duration = Duration::from_secs(40);
-/// How long to wait after the leader is killed: [`SILENCE`], the grace period of placements, and a margin.
+/// How long to wait after the leader is killed: [`SILENCE`], the 30 seconds after which placements leave a node that is
+/// not ready, and a margin.
 const AFTER_KILL: Duration = Duration::from_secs(SILENCE.as_secs() + 30 + 15);
 
 pub(super) struct Side<'a> {
@@ -88,7 +93,7 @@ impl<'a> Side<'a> {
         say("starting three replicas");
         let servers = Servers::quiltd(program, &plan.under).await?;
         servers.settled().await?;
-        // The long timeout keeps nodes from being marked as not ready while other nodes are measured.
+        // The long timeout keeps nodes ready while their heartbeats are suspended for a measurement.
         let fleet = Fleet::new(servers.cluster()?, &json!({"node_timeout_secs": 3_600})).await?;
         Ok(Self { plan, servers, fleet, values, say })
     }

@@ -52,7 +52,7 @@ impl Row {
     }
 }
 
-/// Runs the steps that need servers, and reports its progress to `say`.
+/// Measures the requested rows of the result, and reports its progress to `say`.
 pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for part in [Part::NewPods, Part::ReplacedPods] {

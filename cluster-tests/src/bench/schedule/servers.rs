@@ -15,7 +15,7 @@ use crate::bench::servers::Servers;
 use crate::client::Client;
 use crate::cluster::{items, text};
 
-/// A group of rows that are measured on the same servers.
+/// A group of rows of the result that are measured on the same servers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
     NewPods,
@@ -35,17 +35,19 @@ impl Part {
 const REPLACED_AMONG: [usize; 3] = [100, 1_000, 10_000];
 /// The number of Pods that are replaced in each.
 const REPLACED: usize = 15;
-/// The pause after each replacement of a Pod. It is long enough that no write of the Endpoints object covers two
-/// replacements: each causes two writes, and for large Endpoints the controller pauses for a second after each write.
+/// The pause after each deletion of a Pod, in which its Deployment replaces it.
+///
+/// The pause is long enough that no write of the Endpoints object covers two replacements: each causes two writes, and
+/// for large Endpoints the controller pauses for a second after each write.
 const REPLACED_INTERVAL: Duration = Duration::from_millis(2_200);
 /// The sizes of the two Deployments whose start is measured.
 const FEW: usize = 100;
 const MANY: usize = 1_000;
-/// The number of nodes that run their Pods.
+/// The number of nodes for those two Deployments. These nodes report their Pods as ready.
 const RUNNING_NODES: usize = 20;
 /// The factor by which a Pod of a large Deployment may cost more than one of a small Deployment.
 const GROWTH_MAX: f64 = 1.2;
-/// The number of Pods that are planned for each node.
+/// One node is registered for every this many Pods.
 const PODS_EACH: usize = 100;
 /// The goal for the rate of bindings.
 const BOUND_PER_SECOND: f64 = 5_000.0;
@@ -60,7 +62,7 @@ pub(super) async fn measure(plan: &Plan, part: Part, say: &mut dyn FnMut(&str)) 
     let servers = Servers::quiltd(None, &plan.under).await?;
     servers.settled().await?;
 
-    // The long timeout keeps nodes from being marked as not ready while other nodes are measured.
+    // The long timeout keeps nodes ready while their heartbeats are suspended for a measurement.
     let fleet = Fleet::new(servers.cluster()?, &json!({"node_timeout_secs": 3_600})).await?;
     let cluster = servers.cluster()?;
     let clients = cluster.ids().into_iter().map(|id| tenant(cluster, id)).collect::<Result<Vec<_>>>()?;

@@ -27,9 +27,9 @@ pub(super) const STRATEGIC: &str = "application/strategic-merge-patch+json";
 
 /// Which Pods a list or a watch asks for.
 pub(super) enum Selector {
-    /// The Pods with this label `group`.
+    /// The Pods whose label `group` has this value.
     Group(String),
-    /// The Pods of this group that have a node.
+    /// The Pods whose label `group` has this value, and that have a node.
     Bound(String),
     /// The Pods on this node.
     Node(String),

@@ -15,8 +15,10 @@ use crate::bench::histogram::Histogram;
 use crate::client::Client;
 use crate::cluster::condition;
 
-/// All cases, by the name of their row in the results. Those that change or add Pods come after those that read them.
-/// Those that create objects come late, since the faster side creates more, and the sides' states then differ.
+/// All cases, by the name of their row in the results.
+///
+/// Except for `deployment`, those that change or add Pods come after those that read them. Those that create objects
+/// come late, since the faster side creates more, and the sides' states then differ.
 pub(super) const CASES: [(&str, Work); 23] = [
     ("deployment", Work::Deployment),
     ("memory", Work::Memory),
@@ -73,7 +75,7 @@ pub(super) enum Work {
     Failover(State),
 }
 
-/// What the servers hold while a case is measured. They are started anew for each of these states.
+/// What the servers hold while a case is measured. The servers are started anew for each of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Filled,
@@ -108,7 +110,8 @@ impl Work {
         }
     }
 
-    /// Whether the case's instruction count depends only on its requests, and not on how long they take.
+    /// Whether the case can be measured in CPU instructions of the server instead of in CPU time. That needs a count
+    /// that depends only on the requests, and not on how long they take.
     pub(super) const fn is_counted(self) -> bool {
         matches!(self, Self::Send(_) | Self::List(_) | Self::WatchByLabel | Self::WatchByNode)
     }
@@ -208,7 +211,8 @@ impl Request {
         Ok(answered.iter().sum())
     }
 
-    /// Sends this request for the next object, and checks the answer. Lists allow upstream to answer from its cache.
+    /// Sends this request for the next object, and checks the answer. Lists have `resourceVersion=0`, which allows
+    /// upstream to answer from its watch cache.
     async fn send(self, side: &Side, client: &Client) -> Result<()> {
         let number = side.take_number();
         let pods = side.sizes.pods;
@@ -266,8 +270,8 @@ impl Request {
     }
 }
 
-/// Returns the number of new Pods in a slice with watchers, which is also the number of watchers with a label selector:
-/// 300 for 1,000 watchers of nodes.
+/// Returns the number of new Pods in a slice with watchers, which is also the number of watchers with a label selector.
+/// It is 30 % of the number of watchers that select Pods by node.
 fn count_watched(side: &Side) -> usize {
     (side.sizes.watchers * 3).div_ceil(10)
 }

@@ -2,7 +2,7 @@
 //! cost of many clusters.
 //!
 //! A *slice* is one short measurement of one *side* (quiltd or upstream). A *host* is one of three groups of processes
-//! that are killed together.
+//! that are killed together. One quiltd control plane serves many Kubernetes *clusters*.
 
 use std::time::{Duration, Instant};
 
@@ -21,10 +21,11 @@ const PODS_BESIDE_CLUSTERS: usize = 1_000;
 /// How many slice lengths new clusters get to become idle. The servers' idle CPU usage is measured for as long before
 /// the clusters are created.
 const IDLE_SLICES: u32 = 10;
-/// A restarted server loads the state after its API is ready. It gets this many times the usual time to become idle.
+/// A restarted server loads the state after its API is ready. So the wait until the servers are idle, which has a time
+/// limit, is repeated this many times.
 const RESTART_SETTLES: usize = 4;
 
-/// Creates Pods, and gives upstream's controllers and scheduler a second host.
+/// Creates Pods, and for upstream starts a standby controller manager and scheduler on a second host.
 pub(super) async fn prepare(side: &mut Side, pods: usize) -> Result<()> {
     side.sizes.pods = pods;
     side.fill().await?;

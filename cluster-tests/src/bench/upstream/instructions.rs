@@ -1,5 +1,7 @@
-//! Counts the instructions of a single replica with callgrind. The counts hardly depend on the machine or on its load,
-//! so they can be compared with recorded ones.
+//! Counts the CPU instructions of a single replica with callgrind. The counts hardly depend on the machine or on its
+//! load, so they can be compared with those in `cluster-tests/instructions.json`.
+//!
+//! A *row* is one named measurement in the benchmark's results.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -29,7 +31,7 @@ pub(super) fn write_wrapper(quiltd: &Path, directory: &Path) -> Result<PathBuf> 
     Ok(path)
 }
 
-/// Counts the instructions of a process that was started by the program of [`write_wrapper`].
+/// Counts the instructions of a process that was started by the script that [`write_wrapper`] writes.
 pub(super) struct Counter {
     pid: u32,
     directory: PathBuf,

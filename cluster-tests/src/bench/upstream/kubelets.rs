@@ -17,8 +17,8 @@ use super::{CPU, Figure, manifests};
 const PODS_EACH: usize = 10;
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
-/// One in this many kubelets reports its node in a slice, which is once every five minutes. All renew their Lease in
-/// every slice.
+/// One in this many kubelets reports its Node's status in a slice, so that each does once in five simulated minutes.
+/// All renew their Lease in every slice.
 const NODE_STATUS_EVERY: usize = 30;
 /// One in this many kubelets reports the status of a Pod in a slice.
 const POD_STATUS_EVERY: usize = 10;

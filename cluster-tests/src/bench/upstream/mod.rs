@@ -30,7 +30,8 @@ use super::report::align;
 use super::report::number;
 use super::usage;
 
-/// The unit of the rows that go into the geometric mean.
+/// The unit of most rows of the results. Only rows with this unit go into the geometric mean of the ratios between the
+/// sides.
 const CPU: &str = "ms of server CPU";
 /// The rows that are measured on empty servers, which are started again for each pair.
 const EMPTY: [&str; 3] = ["start", "idle-memory", "idle-cpu"];

@@ -18,7 +18,8 @@ use crate::cluster::{Cluster, Plan, Shape, elements, free_address, text};
 use crate::process::Process;
 use crate::wait::{until, within};
 
-/// How long Nodes stay ready without a heartbeat. No kubelet sends any, so this is the most that quiltd allows.
+/// How long Nodes stay ready without a heartbeat. No real kubelet runs, so the timeout is the longest that quiltd
+/// allows.
 const NODE_TIMEOUT_SECS: u64 = 3_600;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +63,7 @@ pub(super) struct Plane {
     /// Upstream's processes: the members of etcd, the API servers, and then controller manager and scheduler of each
     /// host that has them.
     processes: Vec<Process>,
-    /// The host whose controller manager and scheduler work.
+    /// The host whose controller manager and scheduler are active rather than on standby.
     active: usize,
     directory: TempDir,
 }
@@ -78,8 +79,8 @@ impl Plane {
         let plan = Plan { directory: Some(directory.path().to_owned()), ..Plan::default() };
         match programs {
             Programs::Quiltd(program) => {
-                // The program is named explicitly, since otherwise the harness would also wait until the replicas have
-                // published their addresses.
+                // The program is named explicitly, since otherwise `Cluster::launch` would also wait until every
+                // replica knows the addresses of all, and that wait would count as part of the start.
                 let program = Some(program.clone().map_or_else(binary::quiltd, Ok)?);
                 Box::pin(Self::start_quiltd(Plan { program, ..plan }, directory)).await
             }

@@ -1,5 +1,7 @@
 //! [`Side`]: one of the two control planes in the comparison with upstream Kubernetes, with the objects that have been
 //! created in it. It measures the CPU time that work costs it.
+//!
+//! A *case* is one measurement of the comparison, such as listing or creating Pods.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -37,7 +39,8 @@ pub(super) struct Side {
     pub(super) watchers: Vec<Watcher>,
     /// The Lease of each kubelet, as it was last written.
     pub(super) leases: Vec<RefCell<Value>>,
-    /// The memory in MiB and the idle CPUs before the many clusters were created.
+    /// The servers' memory in MiB and the number of CPUs that they used when idle, before the case that creates many
+    /// Kubernetes clusters in one control plane.
     pub(super) before_clusters: (f64, f64),
     pub(super) plane: Plane,
     /// How long the start took.
@@ -51,7 +54,8 @@ pub(super) struct Side {
     next: Cell<usize>,
 }
 
-/// The CPU time of one operation in milliseconds. For the servers it is in [`Side::unit`].
+/// The cost of one operation. For the client it is CPU time in milliseconds, and for the servers it is in
+/// [`Side::unit`].
 pub(super) struct Cost {
     pub(super) servers: f64,
     pub(super) client: f64,
@@ -106,8 +110,8 @@ impl Side {
         Ok(())
     }
 
-    /// Returns how many clients repeat a request. It is one while instructions are counted, since the count would
-    /// depend on how many writes share a log entry.
+    /// Returns how many clients repeat a request. It is one while instructions are counted, since with more clients the
+    /// count would depend on how many writes share a Raft log entry.
     pub(super) const fn at_once(&self) -> usize {
         if self.plane.counter.is_some() { 1 } else { AT_ONCE }
     }

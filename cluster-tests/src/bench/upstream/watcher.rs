@@ -46,7 +46,8 @@ impl Watcher {
         Self::open_on(side, 0..count, selector).await
     }
 
-    /// Opens a watch for each of the `numbers`, which selects its server and its selector.
+    /// Opens a watch for each of the `numbers`. The number chooses the server, round robin, and is passed to
+    /// `selector`.
     pub(super) async fn open_on(
         side: &Side,
         numbers: Range<usize>,
@@ -118,7 +119,7 @@ async fn open_watch(client: &Client, selector: &Selector, revision: &str) -> Res
     Ok(response)
 }
 
-/// Reads a watch for good, checks that every event matches the selector, and counts the events.
+/// Reads a watch until the task is aborted, checks that every event matches the selector, and counts the events.
 async fn follow(
     client: &Client,
     selector: &Selector,
