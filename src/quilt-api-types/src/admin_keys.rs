@@ -1,4 +1,5 @@
-//! Admin keys, login tokens and the root key. Times are in Unix seconds.
+//! Admin keys, with which operators authenticate; login tokens, which are exchanged for admin keys; and the root key,
+//! which encrypts Secrets, private keys and backups. Times are in Unix seconds.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -109,11 +110,11 @@ pub struct Rotation {
 
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ExportedRootKey {
-    /// The text of `root.key`.
+    /// The text of the file `root.key` in a replica's data directory.
     pub root_key: String,
 }
 
-/// Confirms that an exported key is on the operator's disk.
+/// Confirms that an exported root key is on the operator's disk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SavedRootKey {

@@ -19,14 +19,17 @@ pub const OBJECTS_MAX: usize = 64;
 pub const OWN_NODE: &str = "node";
 /// The maximum number of device plugin resources that a node reports.
 pub const DEVICE_RESOURCES_MAX: usize = 100;
-/// The maximum of `wait_secs`, the time for which a long poll waits for a change.
+/// The maximum of the query parameter `wait_secs`, the time for which a long poll waits for a change.
 pub const WAIT_SECS_MAX: u64 = 30;
-/// The maximum of `timeout_secs`, which overrides `wait_secs`. Replicas of quiltd 0.3.0 ignore `timeout_secs`.
+/// The maximum of the query parameter `timeout_secs`, which overrides `wait_secs`. Replicas of quiltd 0.3.0 ignore
+/// `timeout_secs`.
 pub const TIMEOUT_SECS_MAX: u64 = 600;
-/// The response header that names the control plane which has accepted a node's token. A restore changes this id.
+/// The response header with the id of the control plane that has accepted a node's token. The id changes when the
+/// control plane is restored from a backup.
 pub const CONTROL_PLANE_HEADER: &str = "x-quilt-control-plane";
 
-/// The statement of a control plane that it has no such node with such a token. It is `details.received` of a 401.
+/// Tells an agent that the control plane has no node with this id and this token. It is sent in the field
+/// `details.received` of a 401 response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnknownNode {
     /// The id of the control plane, as in [`CONTROL_PLANE_HEADER`].
@@ -60,7 +63,7 @@ pub struct NodeReport {
     pub capacity: Option<Strings>,
     /// The part of `capacity` that Pods may request; by default all of it. Send it together with `capacity`.
     pub allocatable: Option<Strings>,
-    /// The devices of device plugins, by resource name. Send it, and `features`, together with `system`.
+    /// The devices of device plugins, by resource name. Send `devices` and `features` only together with `system`.
     pub devices: Option<BTreeMap<String, DeviceCount>>,
     pub features: Option<NodeFeatures>,
     /// The images on the node, which are shown in the status of the Node.
@@ -116,7 +119,7 @@ pub struct NodeFeatures {
     pub runtime_handlers: Vec<RuntimeHandler>,
 }
 
-/// What the runtime of a node can do with one handler.
+/// What the container runtime of a node supports with one of its handlers, which RuntimeClasses name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RuntimeHandler {
@@ -177,7 +180,7 @@ pub struct NodeUsage {
     pub pods: Vec<PodUsage>,
 }
 
-/// What the containers of a Pod use. Values of other nodes' Pods are ignored.
+/// What the containers of a Pod use. An entry for a Pod of another node is ignored.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct PodUsage {
     /// The uid of the Pod.
@@ -213,7 +216,8 @@ pub struct Registration {
     /// 0 means no limit.
     #[schemars(range(min = 0, max = u32::MAX))]
     pub egress_limit_mbit: i64,
-    /// Whether the agent reports the end of deleted Pods.
+    /// Whether the agent reports when a deleted Pod has stopped. If so, the Pod stays in the node's assignments with
+    /// `terminating` set. Otherwise it disappears from them at once.
     #[schemars(extend("default" = false))]
     pub pod_agent: Option<bool>,
     #[serde(flatten)]
@@ -233,7 +237,7 @@ pub struct Registered {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"state": "ready"}]))]
 pub struct Heartbeat {
-    /// `draining` lasts until the node is uncordoned.
+    /// Once a node has reported `draining`, it stays in that state until it is uncordoned.
     #[schemars(with = "NodeState")]
     pub state: String,
     /// Lets the control plane refuse a second host that has a copy of the node's token.
@@ -246,17 +250,25 @@ pub struct Heartbeat {
     pub report: NodeReport,
 }
 
-/// Identifies the host that sends a heartbeat. A new `id` replaces the last one. The replaced host gets 409 `CONFLICT`.
-/// If it then sends `is_alive`, it has the node again, and the hosts that came after it get 409 `NAME_TAKEN` from then
-/// on.
+/// Identifies the host that sends a heartbeat, so that the control plane can refuse a copy of that host, such as a
+/// cloned virtual machine.
+///
+/// A new `id` may come from a reboot or from a copy, so it is accepted, and its host takes over the node. A heartbeat
+/// with an earlier `id` then gets 409 `CONFLICT`. If the earlier host still runs, it repeats that heartbeat with
+/// `is_alive`, and gets the node back. The hosts that were accepted after it count as copies, and get 409 `NAME_TAKEN`
+/// from then on.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct HostClaim {
-    /// Random letters and digits, chosen again after each boot and each change of the address.
+    /// Random letters and digits, which the agent chooses again when its host has rebooted, has another IP address, or
+    /// has another data directory.
     #[schemars(length(min = 1, max = 32))]
     pub id: String,
-    /// Whether the last heartbeat of this host got 409 `CONFLICT`.
+    /// Set this when repeating a heartbeat that got 409 `CONFLICT`. It proves that this host still runs, and takes the
+    /// node back.
     pub is_alive: Option<bool>,
-    /// Whether the host may be a copy, and waits for a refusal before it runs Pods. The rest of the heartbeat is ignored.
+    /// Set by an agent that suspects its host of being a copy. Before it runs any Pod, the agent sends such heartbeats
+    /// for a while, so that an original host has time to take the node back. If one of them gets 409, this host is the
+    /// copy. Of such a heartbeat, only `host` is stored.
     pub is_waiting: Option<bool>,
 }
 
@@ -273,7 +285,7 @@ pub struct Peer {
     pub node_id: String,
     /// The private address if it is IPv4, else the public one.
     pub reachable_ip: String,
-    /// Null only for nodes of a kubelet without a subnet.
+    /// The subnet of the node. Null only if the node is run by a kubelet and has no subnet.
     pub allocation: Option<Allocation>,
 }
 
@@ -283,12 +295,12 @@ pub struct Assignments {
     pub assignments: Vec<Assignment>,
 }
 
-/// A placement on this node, with everything that is needed to run it.
+/// A placement (a Pod that is assigned to this node), with everything that is needed to run it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Assignment {
     pub placement: Placement,
-    /// Null if its Kubernetes object was just deleted.
+    /// The workload that the placement belongs to. Null if the Kubernetes object behind that workload was just deleted.
     pub workload: Option<Workload>,
     /// A Kubernetes Pod, for agents that can run one.
     #[schemars(with = "Object")]
@@ -310,7 +322,8 @@ pub struct Materials {
     /// Where the data of bound claims is, by volume.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub claims: BTreeMap<String, ClaimLocation>,
-    /// Set if the Pod needs tokens. When this value changes, replace the tokens at once.
+    /// The id of the key that signs service-account tokens, if the Pod needs such tokens. When the id changes, replace
+    /// the Pod's tokens at once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_key: Option<String>,
     /// The logins of the Pod's image pull secrets.
@@ -322,11 +335,11 @@ pub struct Materials {
     /// The ConfigMaps and Secrets that the Pod refers to and that do not exist, as `configmap/NAME` and `secret/NAME`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing_sources: Vec<String>,
-    /// The handler of the Pod's RuntimeClass. Without it, the name of the class is the handler.
+    /// The handler of the Pod's RuntimeClass. If this field is absent, the name of the class is the handler.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runtime_handler: Option<String>,
-    /// Why the Pod gets no materials and must not be started. `missing_sources` then lists all objects that the Pod
-    /// refers to.
+    /// Why the Pod gets none of its variables and files, and must not be started. `missing_sources` then lists all
+    /// objects that the Pod refers to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -335,13 +348,15 @@ pub struct Materials {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ObjectRevisions {
-    /// Whether this has only the changes since the list whose tag was sent.
+    /// Whether this response is a delta: it has only the changes since the earlier response whose `ETag` the agent has
+    /// sent in the header `If-None-Match`.
     pub is_delta: bool,
     /// The objects, keyed by `RESOURCE/NAMESPACE/NAME`. An object that does not exist is not listed.
     pub objects: BTreeMap<String, ObjectRevision>,
     /// In a delta: the objects that are no longer listed.
     pub removed: Vec<String>,
-    /// When this value changes, replace the tokens of all Pods at once.
+    /// The id of the key that signs service-account tokens. When the id changes, replace the tokens of all Pods at
+    /// once.
     pub token_key: String,
 }
 
@@ -362,13 +377,14 @@ pub struct ObjectRevision {
 pub struct PlacedPod {
     /// The uid of the Pod. Another Pod may have the same name by the time the object is read.
     pub uid: String,
-    /// The id of the placement, for reports and tokens.
+    /// The id of the Pod's placement, with which the agent reports the Pod's state and asks for its tokens.
     pub placement: String,
     /// Whether the Pod has to stop.
     pub terminating: bool,
 }
 
-/// The requested objects in order: at least one, and no more once the response has reached 4 MiB.
+/// The requested objects, in the order of the request. The first one is always included, and the rest are left out once
+/// the response has reached 4 MiB.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NodeObjects {
@@ -388,11 +404,13 @@ pub struct NodeObject {
     pub object: Value,
 }
 
-/// Asks to record that the directory of a PersistentVolume exists from now on.
+/// Asks the control plane to record that the directory of a PersistentVolume exists on the node. An agent sends this
+/// before it creates the directory.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"mark": "5f0c2a", "is_found": false}]))]
 pub struct VolumeCreation {
-    /// Letters and digits by which the agent recognises its own request later.
+    /// Letters and digits that the agent chooses. If the request is granted, they are stored in an annotation of the
+    /// PersistentVolume, so that the agent can recognise its own request later.
     #[schemars(length(min = 1, max = 64))]
     pub mark: String,
     /// Whether the directory exists already.
@@ -405,10 +423,11 @@ pub struct VolumeCreation {
 pub struct VolumeDirectory {
     /// The name of the directory.
     pub handle: String,
-    /// The mark of the first recorded request. Only that request may create the directory. Null if none may.
+    /// The `mark` of the first request that was granted. Only the sender of that request may create the directory. Null
+    /// if no request was granted: the directory must not be created then.
     pub mark: Option<String>,
-    /// The data with which the directory has to be filled first. The mark of the next request then begins with
-    /// `filled`.
+    /// The backup or volume from which the agent has to fill the directory first. Afterwards the agent asks again, with
+    /// a `mark` that begins with `filled`.
     pub source: Option<crate::volume_backups::VolumeSource>,
 }
 
@@ -428,7 +447,8 @@ impl std::fmt::Debug for RegistryLogin {
     }
 }
 
-/// Where the data of a claim is. Empty if an agent cannot reach it.
+/// Where the data of a PersistentVolumeClaim is. All fields are absent if the data is not in a directory of a host, as
+/// with NFS and CSI volumes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ClaimLocation {
@@ -467,7 +487,7 @@ pub struct PodTokens {
     pub missing: Option<String>,
 }
 
-/// A token for one file of a Pod. It is revoked by the deletion of the Pod.
+/// A service-account token for one file of a Pod. It is revoked by the deletion of the Pod.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PodToken {

@@ -18,7 +18,7 @@ pub struct BackupStatus {
     pub target: Option<String>,
     /// The uploads to the target. Only the leader's value is up to date.
     pub upload: Outcome,
-    /// The daily download from the target.
+    /// The daily download of a backup from the target, which checks that it can be read.
     pub read_back: Outcome,
 }
 
@@ -46,7 +46,8 @@ pub struct Schedule {
     pub keep_daily: u16,
     pub keep_weekly: u16,
     pub target: Option<Target>,
-    /// Instead of `target`, a bucket from which claims are restored, and in which nothing is changed.
+    /// Instead of `target`, a bucket from which backups of PersistentVolumeClaims are restored, and in which nothing is
+    /// changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_only_target: Option<Target>,
 }
@@ -64,12 +65,12 @@ impl Default for Schedule {
 pub struct Target {
     /// `s3://BUCKET/PREFIX`
     pub url: String,
-    /// Amazon S3 if absent.
+    /// The URL of the S3 server. If it is absent, Amazon S3 is used.
     pub endpoint: Option<String>,
     pub region: Option<String>,
     /// Whether the endpoint names the bucket already.
     pub virtual_hosted: bool,
-    /// The CA certificates in PEM. The CAs of the host if absent.
+    /// The CA certificates in PEM. If they are absent, the CAs of the host are trusted.
     pub ca: Option<String>,
 }
 
@@ -90,7 +91,7 @@ pub struct ScheduleChange {
     pub keep: Option<u16>,
     pub keep_daily: Option<u16>,
     pub keep_weekly: Option<u16>,
-    /// Needs `credentials`.
+    /// A new bucket for the uploads. Send `credentials` with it.
     pub target: Option<Target>,
     pub credentials: Option<Credentials>,
     /// Removes the target.
@@ -114,7 +115,8 @@ pub struct StoredBackup {
     pub bytes: u64,
 }
 
-/// Backups that exist, were taken or are deleted. The oldest of each place comes first.
+/// The backups that a request has listed, taken or deleted. Those on a disk and those in the bucket are each ordered
+/// from the oldest to the newest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BackupList {
@@ -133,8 +135,10 @@ pub struct Prune {
     pub only: Option<Vec<String>>,
 }
 
-/// The query of `GET /api/admin/backups/clusters`, and of `GET /api/admin/backups/export`, which responds as the export
-/// of a cluster does. A replica that cannot reach the backup responds with 404.
+/// The query of `GET /api/admin/backups/clusters`, which lists the clusters in a backup, and of
+/// `GET /api/admin/backups/export`, which exports the objects of one of them.
+///
+/// A replica that cannot reach the backup responds with 404.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupQuery {

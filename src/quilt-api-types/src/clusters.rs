@@ -1,4 +1,4 @@
-//! Clusters, and the tokens with which nodes join them.
+//! Clusters, and the tokens with which nodes join them. A *placement* is one replica of a workload on a node.
 
 use std::collections::BTreeMap;
 
@@ -44,12 +44,13 @@ pub struct Cluster {
     pub service_cidr: String,
     /// Prefix length of the subnet of each node.
     pub node_cidr_prefix: u32,
-    /// Seconds of silence after which a node is `not_ready`.
+    /// Seconds without a heartbeat after which a node is `not_ready`.
     pub node_timeout_secs: u32,
-    /// Further seconds until the placements of such a node move.
+    /// Seconds for which a node may be `not_ready` before the replicas of Quilt workloads move from it to other nodes.
     pub placement_grace_secs: u32,
-    /// Further seconds until new Kubernetes Pods leave such a node, unless they have tolerations of their own.
-    // Release 0.2.0 does not send this field.
+    /// Seconds for which a node may be `not_ready` before its Kubernetes Pods are evicted. Pods get this time as a
+    /// default toleration when they are created, unless they have tolerations of their own.
+    // quiltd 0.2.0 does not send this field.
     #[schemars(with = "u32")]
     pub pod_toleration_secs: Option<u32>,
     /// Unix seconds.
@@ -106,13 +107,14 @@ pub struct NewCluster {
     /// Prefix length of the subnet of each node, at least that of `pod_cidr`.
     #[schemars(range(min = 16, max = 30), extend("default" = NODE_CIDR_PREFIX))]
     pub node_cidr_prefix: Option<i64>,
-    /// Seconds of silence after which a node is `not_ready`.
+    /// Seconds without a heartbeat after which a node is `not_ready`.
     #[schemars(range(min = 5, max = 3600), extend("default" = NODE_TIMEOUT_SECS))]
     pub node_timeout_secs: Option<i64>,
-    /// Further seconds until the placements of such a node move.
+    /// Seconds for which a node may be `not_ready` before the replicas of Quilt workloads move from it to other nodes.
     #[schemars(range(min = 0, max = 3600), extend("default" = PLACEMENT_GRACE_SECS))]
     pub placement_grace_secs: Option<i64>,
-    /// Further seconds until new Kubernetes Pods leave such a node, unless they have tolerations of their own.
+    /// Seconds for which a node may be `not_ready` before its Kubernetes Pods are evicted. Pods get this time as a
+    /// default toleration when they are created, unless they have tolerations of their own.
     #[schemars(range(min = 0, max = 3600), extend("default" = POD_TOLERATION_SECS))]
     pub pod_toleration_secs: Option<i64>,
     /// Seconds until the cluster is deleted. By default it stays.
@@ -120,17 +122,18 @@ pub struct NewCluster {
     pub ttl_secs: Option<i64>,
 }
 
-/// When the placements of a silent node move. An absent field keeps its value.
+/// How soon Pods leave a node that sends no heartbeats. An absent field keeps its value.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"node_timeout_secs": 20}]))]
 pub struct ClusterTimeouts {
-    /// Seconds of silence after which a node is `not_ready`.
+    /// Seconds without a heartbeat after which a node is `not_ready`.
     #[schemars(range(min = 5, max = 3600))]
     pub node_timeout_secs: Option<i64>,
-    /// Further seconds until the placements of such a node move.
+    /// Seconds for which a node may be `not_ready` before the replicas of Quilt workloads move from it to other nodes.
     #[schemars(range(min = 0, max = 3600))]
     pub placement_grace_secs: Option<i64>,
-    /// Further seconds until new Kubernetes Pods leave such a node, unless they have tolerations of their own.
+    /// Seconds for which a node may be `not_ready` before its Kubernetes Pods are evicted. Pods get this time as a
+    /// default toleration when they are created, unless they have tolerations of their own.
     #[schemars(range(min = 0, max = 3600))]
     pub pod_toleration_secs: Option<i64>,
 }

@@ -1,8 +1,11 @@
-//! What the web console needs besides the two APIs. Errors have the body of the Quilt API. Times are in Unix seconds.
+//! What the web console needs besides the Quilt API and the Kubernetes API. Errors have the body of the Quilt API.
+//! Times are in Unix seconds.
+//!
+//! The *page* is the console's application in the browser. An *operator* is an administrator of the control plane.
 //!
 //! | request | credential | response |
 //! | --- | --- | --- |
-//! | `GET /ui/`, `GET /ui/FILE` | none | `index.html`, or that file. A path that is in no directory of files gets `index.html` too |
+//! | `GET /ui/`, `GET /ui/FILE` | none | that file; `index.html` for other paths outside the console's directories |
 //! | `GET /api/console/info` | none | [`Info`]; needs no leader |
 //! | `POST /api/console/session` with a [`Login`] | see [`Login`] | 200 and a [`Session`] |
 //! | `GET /api/console/session` | token or key | [`Session`] without `token`; needs no leader |
@@ -11,13 +14,14 @@
 //!
 //! - **The token** (`qc_…`) stands for the credential of the login on every route of both APIs, on every replica. It is sent
 //!   as `Authorization: Bearer`. A WebSocket offers `base64url.bearer.authorization.k8s.io.TOKEN`, with the token in base64url
-//!   without padding, beside its real subprotocol. A 401 from `GET /api/console/session` means that it has ended.
+//!   without padding, beside its real subprotocol. A 401 from `GET /api/console/session` means that the token
+//!   has ended.
 //! - **Operators** use the Kubernetes API of any cluster at `/clusters/{id}`. On the Quilt routes of tenants, such as
 //!   `/api/clusters`, they name the tenant in [`TENANT_HEADER`]. They keep their own identity and role.
 //! - **Which replica has answered** is in [`REPLICA_HEADER`] of every response to a browser, and in [`Info::replica`].
 //! - **CORS.** Replicas allow each other's origins, with all methods and headers, and expose all headers, also of errors.
-//! - **Charts** are differences between two polls of `GET /api/admin/status?from=leader`: see [`Traffic`]. The lag is
-//!   `members[].lag_entries`.
+//! - **Charts** show the differences between two polls of `GET /api/admin/status?from=leader`: see [`Traffic`]. The
+//!   replication lag of each replica is in `members[].lag_entries` of that response.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -43,11 +47,12 @@ pub struct Info {
     pub replica: u64,
     /// Whether the replica has contact with a leader, and so serves more than the status.
     pub ready: bool,
-    /// Whether the replica is no longer a member. It then knows no leader, although the other replicas may have one.
+    /// Whether the replica is no longer a member of the Raft group. It then knows no leader, although the other
+    /// replicas may have one.
     pub removed: bool,
     /// The replicas to which the page can fail over, including this one. The page's own origin may be another name of
-    /// one of them. Empty behind `quiltd ui`, which changes replicas by itself: the page then reconnects to its own
-    /// origin.
+    /// one of them. The list is empty if the page is served by `quiltd ui`, a local proxy that fails over between
+    /// replicas by itself. The page then reconnects to its own origin.
     pub replicas: Vec<ReplicaOrigin>,
     /// The issuers with which users can log in.
     pub oidc: Vec<Provider>,
@@ -61,9 +66,12 @@ pub struct ReplicaOrigin {
     pub origin: String,
 }
 
-/// An issuer of OpenID Connect. The page goes to `authorization_endpoint` with `response_type=code`, `client_id`, `scope`,
-/// `redirect_uri` (its origin and `/ui/`), `state`, `nonce`, `code_challenge` and `code_challenge_method=S256`. When it is
-/// back, it checks `state`, and `iss` if there is one, and sends an [`AuthorizationCode`]. The replica asks for the ID token.
+/// An issuer of OpenID Connect.
+///
+/// The page sends the browser to `authorization_endpoint` with `response_type=code`, `client_id`, `scope`,
+/// `redirect_uri` (its origin and `/ui/`), `state`, `nonce`, `code_challenge` and `code_challenge_method=S256`. When
+/// the browser is back, the page checks `state`, and `iss` if there is one, and sends an [`AuthorizationCode`]. The
+/// replica exchanges that code for an ID token at the issuer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Provider {
@@ -74,12 +82,13 @@ pub struct Provider {
     pub scope: String,
 }
 
-/// A login request. It has one of its fields, or it is `{}` and the request has a key or token as `Authorization:
-/// Bearer`. An invalid credential gets 401.
+/// A login request. Either one of its fields is set, or the body is `{}` and the header `Authorization` has a key or
+/// token as the bearer token. An invalid credential gets 401.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Login {
-    /// From the URL that `quiltd ui` opens, `/ui/#code=CODE`. Only that process knows it, and accepts it once.
+    /// The code from the URL that the local proxy `quiltd ui` opens in the browser, `/ui/#code=CODE`. Only that process
+    /// knows the code, and accepts it once.
     pub code: Option<String>,
     pub oidc: Option<AuthorizationCode>,
 }
@@ -111,11 +120,12 @@ words! {
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Session {
-    /// The session token, only in the response to a login. It is null there if none can be issued: without a leader,
-    /// or for a token of a service account or a webhook. The page then sends the credential
-    /// itself, and keeps it in memory only. It can log in with that credential again when [`Info::ready`] becomes true.
+    /// The session token, only in the response to a login. It is null there if none can be issued: while there is no
+    /// leader, or if the login used a service-account token or a token that a webhook verifies. The page then sends the
+    /// login's credential with each request, and keeps it in memory only. It can log in with that credential again when
+    /// [`Info::ready`] becomes true.
     pub token: Option<String>,
-    /// The credential for the page to send, after a login with a `code` that got no token.
+    /// The key that `quiltd ui` holds, if a login with a `code` got no session token. The page sends this key instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// When the token ends at the latest.
@@ -148,8 +158,10 @@ pub struct Cluster {
     pub tenant_name: String,
 }
 
-/// The requests that a replica has answered since its start, without watches, streams and those of operators' routes and of
-/// `/api/console`. It is renewed every second. A smaller count means a restart.
+/// Counts the requests that a replica has answered since its start.
+///
+/// Watches, streams, and requests to operators' routes and to `/api/console` are not counted. The counts are updated
+/// every second. If a count is smaller than before, the replica has restarted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Traffic {
@@ -169,11 +181,12 @@ pub struct Traffic {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Origins {
-    /// The origins of the API, one for each name in its certificate. Pages are sent to the first.
+    /// The origins of the API, one for each name in its certificate. The console uses the first one.
     pub api: Vec<String>,
-    /// The origins of `--ui-listen`, in the same form.
+    /// The origins of the address in the replica's flag `--ui-listen`, in the same form.
     pub ui: Vec<String>,
 }
 
-/// The `Via` header of requests that `quiltd ui` relays. It signals to a replica that the page needs no other origin.
+/// The `Via` header of requests that `quiltd ui` relays. A replica answers such a request with an empty list in
+/// `Info::replicas`, because `quiltd ui` fails over by itself.
 pub const RELAY_VIA: &str = "1.1 quiltd-ui";

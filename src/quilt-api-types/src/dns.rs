@@ -1,5 +1,5 @@
-//! [`DnsSettings`]: the hosts, rewrites and stub domains of a cluster. They are read from the ConfigMap in which k3s and AKS
-//! keep additions to the configuration of CoreDNS, so that it works here unchanged.
+//! [`DnsSettings`]: the hosts, rewrites and stub domains of a cluster. They are read from the ConfigMap in which k3s
+//! and AKS keep additions to the configuration of CoreDNS, so that a ConfigMap written for them works here unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -1,4 +1,7 @@
 //! `GET /clusters/{id}/quilt/history` and `…/quilt/commands`: who changed which object, when, and with which command.
+//!
+//! A *command* is a group of writes by one user, such as one run of kubectl or Helm. The *feature level* is a number
+//! that the leader raises after an upgrade, once all replicas support it. A higher level turns on new features.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -56,14 +59,15 @@ pub struct History {
 pub struct ObjectChange {
     /// The `resourceVersion` that the change gave the object.
     pub revision: u64,
-    /// A restore to this revision undoes the change: the last one before its transaction.
+    /// The last revision before the transaction that made the change. A restore to this revision undoes the change.
     pub undo_revision: u64,
     /// False for objects that a restore leaves out, such as the Pods of a Deployment.
     pub restorable: bool,
     /// The time in RFC 3339. Changes from before feature level 2 have neither time nor user.
     pub time: Option<String>,
     pub user: Option<String>,
-    /// Whether the change is by a controller, a node, or a program with a service account other than kubectl or Helm.
+    /// Whether the change is by a controller, a node, or a program that uses a service account. kubectl, Helm and
+    /// `quiltd` do not count as such programs.
     #[serde(default)]
     pub automatic: bool,
     /// Whether the object was being deleted already.
@@ -77,13 +81,13 @@ pub struct ObjectChange {
     /// Empty if the kind has no namespaces.
     pub namespace: String,
     pub name: String,
-    /// The fields that an update changed. With `created`, also the fields that a creation set.
+    /// The fields that an update changed. If the query has `created`, also the fields that a creation set.
     pub fields: Vec<FieldChange>,
 }
 
 impl ObjectChange {
-    /// Whether the change only asks the node of a claim for a backup. Such a change is not a command, and is never
-    /// undone.
+    /// Whether the change only sets or removes the annotation that asks for a backup of a PersistentVolumeClaim. Such a
+    /// change is not a command, and is never undone.
     #[must_use]
     pub fn is_backup_request(&self) -> bool {
         let is_request = |field: &FieldChange| field.path.strip_suffix(']').is_some_and(|path| path.ends_with(REQUEST));
@@ -98,7 +102,7 @@ pub struct CommandsQuery {
     pub namespace: Option<String>,
     /// The maximum number of commands: 20 by default, 1,000 at most.
     pub limit: Option<usize>,
-    /// Includes the commands of programs with a service account, such as operators.
+    /// Includes the commands of programs with a service account, such as Kubernetes operators.
     pub automatic: bool,
 }
 
@@ -108,12 +112,12 @@ pub struct Commands {
     pub commands: Vec<Command>,
     /// Whether the history may have older commands.
     pub has_more: bool,
-    /// The `user` that a command of the caller has. Release 0.4.0 does not send it.
+    /// The caller's name, as the field `user` of a command shows it. quiltd 0.4.0 does not send it.
     #[serde(default)]
     pub caller: Option<String>,
 }
 
-/// One run of writes of one user.
+/// A command: a group of writes by one user, such as one run of kubectl or Helm.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 #[schemars(rename = "HistoryCommand")]
 pub struct Command {
@@ -124,7 +128,7 @@ pub struct Command {
     pub user: Option<String>,
     /// What the client called itself, such as `kubectl apply` or `Helm`. Empty before feature level 3.
     pub program: String,
-    /// In a list: one change for each of its first ten objects.
+    /// In a list of commands, this has one change for each of the first ten objects that the command wrote.
     pub changes: Vec<ObjectChange>,
     /// Whether it may have changed more objects.
     pub has_more: bool,

@@ -17,7 +17,7 @@ words! {
         Edit = "edit",
         /// Also manage nodes, and who may do what in the clusters.
         Admin = "admin",
-        /// Also create and delete clusters and keys, as the first key of the tenant.
+        /// Also create and delete clusters and keys, as the tenant's first key can.
         Owner = "owner",
     }
 }
@@ -76,7 +76,7 @@ pub struct NewKey {
     pub name: Option<String>,
     #[schemars(with = "Option<Role>", description = ROLES)]
     pub role: Option<String>,
-    /// Grants access to this cluster only; for roles below `owner`.
+    /// Limits the key to this cluster. A key with the role `owner` cannot be limited.
     pub cluster_id: Option<String>,
     /// Seconds until it expires. By default it does not.
     #[schemars(range(min = 60, max = KEY_TTL_SECS_MAX))]

@@ -25,7 +25,7 @@ pub struct Manifest {
     pub manifest: String,
     /// The cluster.
     pub cluster_id: String,
-    /// The owner of the objects; `default` if omitted.
+    /// The application (a named set of objects) that the objects belong to; `default` if omitted.
     pub application: Option<String>,
     /// The namespace of objects that name none; `default` if omitted.
     pub namespace: Option<String>,
@@ -67,7 +67,7 @@ pub struct ManifestKind {
     pub kind: String,
     pub plural: String,
     pub namespaced: bool,
-    /// Whether its objects are shown as workloads.
+    /// Whether the Quilt API also lists objects of this kind among its workloads.
     pub projects_to_workload: bool,
 }
 
@@ -113,7 +113,7 @@ pub struct Issue {
     pub docs_url: Option<String>,
 }
 
-/// The code of the warning that the changes of some objects are left out.
+/// The code of the warning that a response leaves out the changed fields of some objects.
 pub const DIFF_SHORTENED: &str = "DIFF_SHORTENED";
 /// The code of the warning that an object which exists becomes part of the application.
 pub const ADOPTED: &str = "ADOPTED";

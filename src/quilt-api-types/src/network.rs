@@ -8,11 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::dns::DnsSettings;
 
-/// The network of a cluster as one node sees it, or its changes since the `ETag` of the request.
+/// The network of a cluster as one node sees it, or its changes since the response whose `ETag` the request has in
+/// `If-None-Match`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ClusterNetwork {
-    /// Whether the maps have only what has changed. Null then removes an entry.
+    /// Whether this is a delta: `nodes`, `services` and `pods` have only the entries that have changed, and a null
+    /// value removes an entry.
     pub is_delta: bool,
     /// The addresses of all Pods.
     pub pod_cidr: String,
@@ -21,7 +23,8 @@ pub struct ClusterNetwork {
     /// The label `topology.kubernetes.io/zone` of this node. Empty if it has none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub zone: String,
-    /// Absent if the cluster has no DNS settings, and in a delta: when they change, the whole network is sent.
+    /// Absent if the cluster has no DNS settings. Also absent in a delta, because the whole network is sent when the
+    /// settings change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dns: Option<Box<DnsSettings>>,
     /// The other nodes that have a subnet, by name.
@@ -63,7 +66,7 @@ pub struct Service {
     pub external_local: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health_check_node_port: Option<u16>,
-    /// How long a client keeps its endpoint.
+    /// How long a client keeps its endpoint, if the Service has session affinity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub affinity_secs: Option<u32>,
     pub ports: Vec<ServicePort>,
@@ -127,8 +130,9 @@ pub struct PodPolicy {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PolicyRule {
-    /// The first and the last address of each range, in order and without overlaps. Empty for no address. Where egress
-    /// to the usual DNS Pods is allowed, the ranges include the cluster's DNS address.
+    /// The first and the last address of each range, in order and without overlaps. Empty for no address. Agents answer
+    /// DNS queries themselves, so the ranges include the cluster's DNS address if a policy allows egress to Pods with
+    /// the label `k8s-app: kube-dns` in `kube-system`.
     pub peers: Vec<[Ipv4Addr; 2]>,
     /// Empty for every port and protocol.
     pub ports: Vec<PortRange>,

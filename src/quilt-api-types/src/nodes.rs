@@ -1,4 +1,5 @@
-//! The nodes of a cluster.
+//! The nodes of a cluster. An *agent* is the program that runs Pods on a node, as a kubelet does. A *placement* is one
+//! replica of a workload, which runs as a Pod.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -26,11 +27,11 @@ pub struct Nodes {
 #[serde(default)]
 pub struct NodeDetails {
     pub node: Node,
-    /// Null only for nodes of a kubelet without a subnet.
+    /// The subnet of the node. Null only if the node is run by a kubelet and has no subnet.
     pub allocation: Option<Allocation>,
 }
 
-/// A host that runs placements.
+/// A host that runs placements: the replicas of workloads.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(extend("examples" = [{
@@ -48,8 +49,8 @@ pub struct Node {
     pub private_ip: Option<String>,
     pub agent_version: Option<String>,
     /// `registered`: it has joined, but was never ready. `ready`: it gets placements, unless it is cordoned.
-    /// `not_ready`: it reported that, or was silent for too long; its placements move after a while. `draining`: its
-    /// placements move now, until the node is uncordoned.
+    /// `not_ready`: it has reported this state, or has sent no heartbeat for too long; its placements move after a
+    /// while. `draining`: its placements move now, until the node is uncordoned.
     pub state: NodeState,
     /// Whether it gets new placements.
     pub schedulable: bool,
@@ -167,7 +168,7 @@ impl NodeEndpoint {
     }
 }
 
-/// Asks whether a client of the agent may `get` a subresource of its Node.
+/// An agent's question whether one of its clients, such as Prometheus, may `get` a subresource of the agent's Node.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct AccessReview {
     /// The bearer token of the client.

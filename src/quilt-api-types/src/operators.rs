@@ -1,4 +1,6 @@
 //! The routes below `/api/admin` that manage the control plane itself. They refuse unknown fields.
+//!
+//! A *replica token* is the secret with which a new replica joins the control plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
@@ -62,7 +64,8 @@ pub struct TokenInfo {
     pub expires_at: u64,
     pub max_uses: u64,
     pub uses_left: u64,
-    /// When the token ends, in milliseconds of cluster time.
+    /// When the token ends, in milliseconds of cluster time: a monotonic clock that each leader continues from the
+    /// previous one.
     pub expires_at_cluster_ms: u64,
 }
 
@@ -83,11 +86,11 @@ pub struct ReplicaTokens {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Revoked {
-    /// Whether the cluster has issued any client certificates.
+    /// False if there was nothing to revoke, because the cluster has never issued a client certificate.
     pub revoked: bool,
 }
 
-/// A name for the certificates of all replicas.
+/// A name to add to the serving certificates of all replicas.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewName {
@@ -99,7 +102,7 @@ pub struct NewName {
     pub port: Option<NonZeroU16>,
 }
 
-/// The names that all replicas share.
+/// The names that the serving certificates of all replicas have.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "SharedNames")]
@@ -119,7 +122,8 @@ pub struct NewVip {
     pub ip: String,
 }
 
-/// The floating address. Only administrators see more than `ip`.
+/// The floating address: an IP address of the API that one replica at a time, the `holder`, has on its network
+/// interface. Only administrators see more than `ip`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Vip {
@@ -130,7 +134,7 @@ pub struct Vip {
     pub problems: BTreeMap<u64, String>,
 }
 
-/// The limits to change. An absent field keeps its value.
+/// The rate limits of users to change. An absent field keeps its value.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LimitChanges {
@@ -146,7 +150,8 @@ pub struct LimitChanges {
     pub queue: Option<u32>,
 }
 
-/// A limit for requests of any class. It applies where each of its lists is empty or has the value of the request.
+/// A rate limit that counts lists, reads, writes and deletions together. It applies to a request that matches `users`,
+/// `groups` and `namespaces`. An empty list matches every request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NewRule {
@@ -182,10 +187,10 @@ pub struct Joined {
     pub peer_certificate: String,
     pub serving_ca: String,
     pub peer_ca: String,
-    /// The text of `root.key`.
+    /// The text of the file `root.key`, with the key that encrypts Secrets, private keys and backups.
     pub root_key: String,
-    /// The digest of the admin key for `bootstrap.json`, although a replica that has joined never bootstraps a control
-    /// plane.
+    /// The digest of the admin key with which the control plane was set up. The new replica stores it in its file
+    /// `bootstrap.json`, although a replica that has joined never sets up a control plane.
     pub admin_key_sha256: String,
     /// The names that the serving certificate has only because all replicas share them.
     #[serde(default)]

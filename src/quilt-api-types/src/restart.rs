@@ -1,4 +1,7 @@
 //! Rolling restarts of replicas and agents, and the *hold*, which keeps the feature level from rising after an upgrade.
+//!
+//! The *feature level* is a number that the leader raises once all replicas support it. A higher level turns on new
+//! features. *Cluster time* is a monotonic clock that each leader continues from the previous one.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -6,11 +9,12 @@ use serde::{Deserialize, Serialize};
 /// The header that coordinates the restart of an agent.
 ///
 /// In the response to a heartbeat, it has the [`Roll::request`] for which the agent must restart. In a heartbeat, it
-/// has the last such request or [`NO_REQUEST`], and after a space the reason why the agent has not restarted.
+/// has the last such request that the agent got, or [`NO_REQUEST`]. If the agent has refused to restart, a space and
+/// the reason follow.
 pub const HEADER: &str = "x-quilt-restart";
 pub const HEADER_BYTES_MAX: usize = 1_024;
 pub const NO_REQUEST: &str = "none";
-/// The annotation of a Node with the header of its last heartbeat.
+/// The annotation of a Node that stores the value of `HEADER` from the node's last heartbeat.
 pub const ANNOTATION: &str = "quilt.sh/restart";
 
 /// The restart and the hold that operators have asked for, and their progress. Each replica has a copy, and merges the
@@ -27,7 +31,8 @@ pub struct RestartState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Hold {
-    /// Cluster time of the change, or later.
+    /// Orders the changes of the hold. It is the cluster time of the change in milliseconds, raised if necessary to
+    /// exceed the previous `id`.
     pub id: u64,
     pub is_held: bool,
 }
@@ -36,12 +41,13 @@ pub struct Hold {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Roll {
-    /// Cluster time of its start, or later.
+    /// Orders the rolling restarts. It is the cluster time of the start in milliseconds, raised if necessary to exceed
+    /// the previous `id`.
     pub id: u64,
     /// How often it was resumed.
     pub attempt: u32,
     pub skips_backup: bool,
-    /// Where its backup is.
+    /// The location of the backup of the control plane that was taken for this restart.
     pub backup: Option<String>,
     /// The replicas, in the order in which they restart.
     pub replicas: Vec<ReplicaStep>,
@@ -71,24 +77,26 @@ pub enum Stop {
 #[serde(default)]
 pub struct ReplicaStep {
     pub id: u64,
-    /// The `instance` to replace; null for a release that cannot restart on request.
+    /// The `instance` that the replica has reported before its restart, which identifies its process. Null if the
+    /// replica's release of quiltd cannot restart on request.
     pub instance: Option<String>,
     pub is_done: bool,
 }
 
-/// How far the agents have restarted. Only the leader changes it. When two copies are merged, the greater one wins.
+/// How far the agents have restarted. Only the leader changes it. When two copies are merged, the one with the greater
+/// `round` wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AgentSteps {
-    /// The number of the batch.
+    /// A counter that rises whenever the leader changes these fields.
     pub round: u32,
-    /// The names of the nodes whose agents restart now, by their IDs.
+    /// The nodes whose agents restart now, as `CLUSTER/NAME` by node ID.
     pub batch: crate::Strings,
     pub restarted: u64,
     pub is_done: bool,
     /// The clusters whose agents restart. Empty for all clusters.
     pub clusters: Vec<String>,
-    /// The cluster time at which each tenant's part of the batch was asked.
+    /// The cluster time at which the agents in `batch` were asked to restart, by tenant.
     pub asked_ms: std::collections::BTreeMap<String, u64>,
     /// The IDs of the nodes whose agents have not restarted in time.
     pub skipped: std::collections::BTreeSet<String>,
@@ -106,7 +114,7 @@ pub struct RestartReport {
     pub url: Option<String>,
     pub is_ready: bool,
     pub state: RestartState,
-    /// Why the replica cannot take the backup after which it would raise the feature level.
+    /// Why the replica cannot take the backup that has to precede a rise of the feature level.
     pub backup_error: Option<String>,
 }
 
@@ -126,6 +134,6 @@ pub struct Agent {
     pub cluster: String,
     pub name: String,
     pub is_ready: bool,
-    /// Its last header `X-Quilt-Restart`; null if it cannot restart on request.
+    /// The header `X-Quilt-Restart` of the agent's last heartbeat. Null if the agent cannot restart on request.
     pub report: Option<String>,
 }

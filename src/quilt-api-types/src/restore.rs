@@ -1,4 +1,8 @@
 //! `/clusters/{id}/quilt/restore` and `/clusters/{id}/quilt/export`: undo, restore from a backup, and clones.
+//!
+//! The *source* of a restore is the state that the objects return to: a point in the cluster's history, or an export. A
+//! *command* is a group of writes by one user, such as one run of kubectl. *Notes* are the sentences for people in the
+//! `notes` fields of a response.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -25,12 +29,12 @@ pub const WITHOUT_DATA: &str = "without the data";
 #[derive(Clone, Debug, Default, Deserialize, Serialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestoreRequest {
-    /// A resource as kubectl takes it: `deploy`, `Deployment` or `deployments.apps`. A deleted Namespace or definition
-    /// comes back with its objects, and an owner with its dependents.
+    /// A resource as kubectl takes it: `deploy`, `Deployment` or `deployments.apps`. A deleted Namespace or CRD comes
+    /// back with its objects, and an owner with its dependents.
     pub resource: Option<String>,
     /// Selects the objects in a namespace, and the Namespace itself. For a named object it is `default` unless given.
     pub namespace: Option<String>,
-    /// Needs `resource`.
+    /// Selects the object with this name. Send `resource` with it.
     pub name: Option<String>,
     /// A point in this cluster's history: a revision, a time in RFC 3339, or a duration ago such as `10m`.
     pub at: Option<String>,
@@ -40,16 +44,19 @@ pub struct RestoreRequest {
     /// The revision of a change. The command that made it is undone, and later writes of others stay.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undo: Option<u64>,
-    /// Claims that get other volumes, all in one transaction. It takes no selection.
+    /// Claims that get other volumes, all in one transaction. This cannot be combined with `resource`, `namespace` or
+    /// `name`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub switch: Vec<ClaimSwitch>,
-    /// Undoes in spite of `conflicts`.
+    /// Undoes the command even if a dry run lists `conflicts`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
-    /// Skips the `waiting` objects, if the restore brings back the server of their webhook.
+    /// Skips the objects that a dry run lists as `waiting`, if the restore brings back the server of their admission
+    /// webhook. Restore them with `only` in a second request, once that server runs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub defer: bool,
-    /// Only these of the selected objects: the `waiting` ones of an earlier restore.
+    /// Limits the restore to these of the selected objects. Take the entries from `waiting` of an earlier restore with
+    /// `defer`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub only: Vec<String>,
     /// Deletes the selected objects that the source does not have.
@@ -79,7 +86,7 @@ pub struct Restore {
     pub state: State,
     /// The revision that `at` means.
     pub source_revision: Option<u64>,
-    /// A restore to this revision, with `prune`, undoes this one.
+    /// To undo this restore, restore to this revision with `prune`.
     pub undo_revision: u64,
     pub counts: Counts,
     /// The changes in the order of the writes, without unchanged objects. Empty in the answers to a repeated request
@@ -93,12 +100,14 @@ pub struct Restore {
     pub command: Option<Command>,
     /// Why an undo is refused without `force`. Each names its object. There are at most 1,000.
     pub conflicts: Vec<String>,
-    /// How many of the conflicts `force` leaves as they are, and how many claims an undo brings back without their data.
+    /// The number of conflicts that even `force` cannot resolve, plus the number of claims that an undo brings back
+    /// without their data.
     pub missed: usize,
-    /// What does not come back, apart from the conflicts: the data of a claim, a skipped object, or one that an operator may have
-    /// deleted because of the command. Each names its object. There are at most 100.
+    /// What does not come back, apart from the conflicts: the data of a claim, a skipped object, or an object that a
+    /// Kubernetes operator may have deleted in reaction to the undone command. Each entry names its object. There are
+    /// at most 100.
     pub incomplete: Vec<String>,
-    /// The objects whose webhook cannot be called, and their dependents.
+    /// The objects whose admission webhook cannot be called, and their dependents.
     pub waiting: Vec<String>,
 }
 

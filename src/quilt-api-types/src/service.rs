@@ -44,7 +44,8 @@ pub struct ErrorBody {
 #[serde(default)]
 pub struct ErrorDetails {
     pub field: String,
-    /// Valid values, or all missing and mistyped fields.
+    /// The values that `field` may have, or a description of them. If fields of the request body are missing or have
+    /// the wrong type, this instead lists each such field with its expected type, such as `replicas: integer`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub expected: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,5 +1,8 @@
 //! The status of the control plane. Most of it is the status of a replica from `quilt-raft`. Fields that these types do
 //! not declare are kept in `other`, so that a follower passes on everything that its leader sends.
+//!
+//! A *claim* is a PersistentVolumeClaim. The *feature level* is a number that the leader raises after an upgrade, once
+//! all replicas support it. A higher level turns on new features.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -33,7 +36,7 @@ pub struct Status {
     pub failures_tolerated: u64,
     /// The voters that do not answer.
     pub silent_voters: Vec<u64>,
-    /// The voters that answer, but do not serve.
+    /// The voters that answer other replicas, but are not ready to serve clients.
     pub unready_voters: Vec<u64>,
     pub removed: bool,
     pub members: Vec<Member>,
@@ -46,7 +49,7 @@ pub struct Status {
     /// The replicas that have joined by token, and that the leader has yet to make voters.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub joining: Vec<u64>,
-    /// The stored objects that have no effect. Present only on request.
+    /// The stored objects of kinds that quiltd does not act on. Present only if the request asks for them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inactive: Option<Inactive>,
     #[serde(flatten)]
@@ -54,8 +57,8 @@ pub struct Status {
 }
 
 impl Status {
-    /// Whether the replicas are well, whatever the backups of claims are like. Every release says so only by the first
-    /// word of the summary, which is therefore part of the API.
+    /// Whether the replicas are well, whatever the backups of claims are like. Every release of quiltd reports this
+    /// only in the first words of the summary, which are therefore part of the API.
     #[must_use]
     pub fn are_replicas_healthy(&self) -> bool {
         self.summary.starts_with(HEALTHY) || self.summary.starts_with(AT_RISK)
@@ -97,12 +100,13 @@ pub struct About {
     pub memory_alarms: Vec<String>,
     /// Alarms about databases whose writes RocksDB holds back.
     pub stall_alarms: Vec<String>,
-    /// Alarms about pools that have no room for a tenant.
+    /// Alarms about pools that have no room for a tenant. A pool is a limited resource of the replica that all tenants
+    /// share, such as memory for requests.
     pub pool_alarms: Vec<String>,
     pub backups: Option<BackupStatus>,
     pub claim_backups: Option<ClaimBackups>,
     pub root_key_alarm: Option<String>,
-    /// An alarm about the floating address.
+    /// An alarm about the floating address: the IP address of the API that moves between replicas.
     pub address_alarm: Option<String>,
     pub restart: Option<RestartReport>,
     pub traffic: Option<Traffic>,
@@ -140,7 +144,7 @@ pub struct ClaimAtRisk {
     pub age_seconds: Option<u64>,
     /// If false, the only problem is that the last verification has failed.
     pub is_overdue: bool,
-    /// The beginning of the last error, or what is known without one.
+    /// The beginning of the last error message. If there is none, a description of the problem.
     pub cause: String,
 }
 
@@ -150,7 +154,8 @@ pub struct Certificate {
     pub name: String,
     /// In seconds since the Unix epoch.
     pub expires_at: u64,
-    /// When the replica begins to renew the certificate; null for CAs, and for a certificate of another CA.
+    /// When the replica begins to renew the certificate; null for CAs, and for a certificate that the control plane has
+    /// not issued.
     pub renewed_from: Option<u64>,
     /// The name of the CA that has issued it; for a CA, its own name.
     pub authority: String,
@@ -190,7 +195,7 @@ pub struct AnsweredBy {
     pub ready: bool,
 }
 
-/// Objects that are stored, but have no effect.
+/// Objects that are stored, but have no effect because quiltd does not act on their kind.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Inactive {
@@ -200,14 +205,14 @@ pub struct Inactive {
     pub complete: bool,
 }
 
-/// The objects of one kind in all clusters, without the objects that every cluster has.
+/// The objects of one kind in all clusters, without the built-in objects that every cluster has.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct InactiveKind {
     pub kind: String,
     pub group: String,
     pub objects: usize,
-    /// The feature level at which this release starts to act on them, if it does.
+    /// The feature level from which this release of quiltd acts on these objects. Null if it never does.
     pub active_from_level: Option<u32>,
 }
 

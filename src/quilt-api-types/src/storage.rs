@@ -12,7 +12,8 @@ pub const BYTES_MAX: i64 = 1 << 52;
 /// The maximum number of volumes that a node has attached.
 pub const VOLUMES_IN_USE_MAX: usize = 1_024;
 
-/// The CSI drivers of a node, and the attached volumes that it may write to. Both replace what it has sent before.
+/// The CSI drivers of a node, and the attached volumes that it may write to. Each list replaces the one that the node
+/// has sent before.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"drivers": [{"name": "disks.example.com", "node_id": "n-1"}], "volumes_in_use": []}]))]
 pub struct NodeStorage {
@@ -37,8 +38,8 @@ pub struct CsiDriver {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct StorageAccepted {
-    /// Why drivers were left out of the CSINode, by driver name. A driver whose id or topology keys have changed is
-    /// left out once.
+    /// Why drivers were left out of the CSINode, by driver name. If the `node_id` or the topology keys of a driver have
+    /// changed, one request removes the driver's old entry, and the next one adds the new entry.
     pub refused: Strings,
 }
 
@@ -65,7 +66,8 @@ pub struct CsiVolume {
     pub access_mode: String,
     pub mount_options: Vec<String>,
     pub attributes: Strings,
-    /// What is added to `attributes` when the volume is published: the Pod, and its tokens.
+    /// What is added to `attributes` for the call `NodePublishVolume`: facts about the Pod, and its service-account
+    /// tokens.
     pub pod_attributes: Strings,
     /// Whether the driver's `fsGroupPolicy` lets the node change the group of its files.
     pub takes_fs_group: bool,
@@ -87,9 +89,10 @@ impl std::fmt::Debug for CsiVolume {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CsiAttachment {
-    /// The name of the volume in `volumes_in_use`.
+    /// The name under which the node has to report the volume in `volumes_in_use`.
     pub name_in_use: String,
-    /// Why the volume must not be mounted yet. Null once it is attached and in use.
+    /// Why the volume must not be mounted yet. Null once the volume is attached, and the node has reported it in
+    /// `volumes_in_use`.
     pub waits_for: Option<String>,
     /// The metadata that the attacher has recorded.
     pub context: Strings,
@@ -105,7 +108,7 @@ pub struct VolumeSize {
     pub bytes: i64,
 }
 
-/// The claim whose files were measured.
+/// The PersistentVolumeClaim for which an agent has reported the size of the files.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct MeasuredClaim {

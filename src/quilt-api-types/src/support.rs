@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewLogLevel {
-    /// A level, or levels of modules, as `--log` has them.
+    /// A log level, or the levels of single modules, in the syntax of the replica's flag `--log`.
     pub level: String,
     pub ttl_secs: u64,
 }
@@ -20,7 +20,7 @@ impl NewLogLevel {
 #[serde(default)]
 pub struct LogLevel {
     pub replica: u64,
-    /// The level from `--log`.
+    /// The level from the replica's flag `--log`.
     pub configured: String,
     /// A level that overrides `configured` for `remaining_secs`.
     pub temporary: Option<String>,

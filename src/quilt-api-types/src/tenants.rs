@@ -67,7 +67,7 @@ pub struct DeletedTenant {
     pub name: String,
     /// The number of clusters that come back with the tenant.
     pub clusters: u64,
-    /// The size of the objects in all its kept clusters, and of their history.
+    /// The size of the objects in all its clusters that are still kept after their deletion, and of their history.
     pub bytes: i64,
     /// Unix seconds.
     pub deleted_at: u64,
@@ -143,7 +143,7 @@ pub struct Budget {
     /// Requests in a minute, by all its keys and the users of its clusters.
     #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
     pub requests: Option<i64>,
-    /// The size of the backups of its volumes in the bucket.
+    /// The size of the backups of its volumes in the S3 bucket of the control plane.
     #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
     pub backup_bytes: Option<i64>,
 }

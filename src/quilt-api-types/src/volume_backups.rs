@@ -1,5 +1,10 @@
 //! Backups of the directories of PersistentVolumeClaims: what users ask for, the tasks that a node gets, and what it
-//! reports. Each claim has its own restic repository. The *epoch* of a control plane changes when it is restored.
+//! reports.
+//!
+//! Each claim has its own restic repository in an S3 bucket. The *epoch* of a control plane is a number that changes
+//! when the control plane is restored. A restored control plane shares the bucket with its original, and both may run:
+//! each is then a *copy* from the other's point of view. The *handle* of a volume is the name of its directory on the
+//! node.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,9 +20,12 @@ pub const STATUS: &str = "volumes.quilt.sh/status";
 pub const ORPHANS: &str = "volumes.quilt.sh/orphans";
 /// The maximum number of entries in each list of [`Orphans`].
 pub const ORPHANS_MAX: usize = 100;
-/// The file of a repository that has its [`RepositoryCheck`].
+/// The name of the file in each repository that holds the repository's [`RepositoryCheck`].
 pub const CHECK_FILE: &str = "check";
-/// The prefix of the mark of a directory that was filled from its [`VolumeSource`].
+/// The prefix of a mark which says that a volume's directory was filled from its [`VolumeSource`].
+///
+/// A *mark* is a string that an agent chooses when it creates the directory. The control plane stores it in an
+/// annotation of the PersistentVolume, as the record that the directory exists.
 pub const FILLED: &str = "filled";
 /// The maximum number of volumes that one request for tasks names.
 pub const VOLUMES_MAX: usize = 200;
@@ -30,13 +38,16 @@ pub struct VolumeBackup {
     pub claim: String,
     /// The ID of its snapshot in restic.
     pub id: String,
-    /// When it was complete, in Unix seconds. A backup of release 0.4.0 has the time of its start, by the clock of its node.
+    /// When it was complete, in Unix seconds. A backup that quiltd 0.4.0 took has the time of its start, by the clock
+    /// of its node.
     pub taken_at: u64,
     /// The PersistentVolume that it was taken of.
     pub volume: Option<String>,
-    /// The epoch of the control plane that took it. Release 0.4.0 did not record that.
+    /// The epoch of the control plane that took the backup. An epoch is a number that changes with each restore of a
+    /// control plane. quiltd 0.4.0 did not record it.
     pub epoch: Option<u64>,
-    /// Whether this control plane does not descend from that epoch, as when a restored copy of it took the backup.
+    /// Whether `epoch` is neither this control plane's epoch nor one that it was restored from, as when a restored copy
+    /// of this control plane took the backup.
     pub is_of_copy: bool,
     /// The size of its files.
     pub bytes: Option<u64>,
@@ -44,23 +55,26 @@ pub struct VolumeBackup {
     pub integrity: Integrity,
     /// When its last verification began, in Unix seconds.
     pub verified_at: Option<u64>,
-    /// Lets the cluster that `into` names restore the backups of this claim.
+    /// A token that lets one cluster restore the backups of this claim. It is set only if the request for the list
+    /// names that cluster in the query parameter `into`.
     pub grant: Option<String>,
     /// The path of its repository, relative to the repositories of the cluster.
     pub repository: String,
-    /// Whether another namespace has the name of its namespace now. A restore then needs a grant.
+    /// Whether the backup is of an earlier namespace: one that was deleted, and whose name a new namespace has now. A
+    /// restore of such a backup needs a `grant`.
     pub is_of_earlier_namespace: bool,
 }
 
 words! {
     /// Whether a backup or a clone has the data of one moment.
     Consistency {
-        /// The agent that took the backup is of release 0.4.0, which does not report this.
+        /// The agent that took the backup is of quiltd 0.4.0, which does not report this.
         Unknown = "unknown",
         OneMoment = "one-moment",
         /// Files changed while they were read.
         FilesChanged = "files-changed",
-        /// The command before the backup did not run, because its container was not running.
+        /// The command in the Pod's annotation `volumes.quilt.sh/before-backup` did not run, because its container was
+        /// not running.
         CommandSkipped = "command-skipped",
     }
 }
@@ -93,7 +107,7 @@ words! {
 #[serde(default)]
 pub struct VolumeBackups {
     pub backups: Vec<VolumeBackup>,
-    /// The epoch of this control plane. Release 0.4.0 does not send it.
+    /// The epoch of this control plane. quiltd 0.4.0 does not send it.
     pub epoch: Option<u64>,
     /// The IDs of the tenant's deleted clusters whose backups still count for its budget.
     pub deleted_clusters: Vec<String>,
@@ -113,7 +127,8 @@ pub struct UndeleteBackups {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"which": "deleted", "namespace": "shop", "claim": "data"}]))]
 pub struct EraseBackups {
-    /// The backups that nodes have deleted, the backups of earlier namespaces, or all.
+    /// `deleted`: the backups that nodes have deleted, and that can still be undeleted. `earlier`: the backups of
+    /// deleted namespaces whose names new namespaces have now. `all`: every backup.
     #[schemars(with = "BackupSet")]
     pub which: String,
     /// Only the backups of this namespace.
@@ -123,7 +138,7 @@ pub struct EraseBackups {
 }
 
 words! {
-    /// A part of the backups of a claim.
+    /// Which backups to erase. The field `which` of `EraseBackups` explains the values.
     BackupSet {
         Deleted = "deleted",
         Earlier = "earlier",
@@ -153,11 +168,12 @@ pub struct BackupPassword {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct VolumeSource {
-    /// The handle of a directory on the same node.
+    /// The name of another volume's directory on the same node, which is copied.
     pub volume: Option<String>,
-    /// The name of the PersistentVolume of `volume`, and the uid of the claim that must still be bound to it.
+    /// Two strings: the name of the PersistentVolume whose directory is `volume`, and the uid of the claim that must
+    /// still be bound to it.
     pub original: Option<Vec<String>>,
-    /// A claim, which need not exist.
+    /// The name of the claim whose backup is restored. The claim need not exist any more.
     pub claim: Option<String>,
     /// The namespace of `claim`, if the new volume's own claim is in another namespace.
     pub namespace: Option<String>,
@@ -165,7 +181,8 @@ pub struct VolumeSource {
     pub backup: Option<String>,
     /// The ID of the cluster of `claim`, if that is another cluster.
     pub cluster: Option<String>,
-    /// The `grant` from the list of backups, if `claim` is in another cluster or an earlier namespace.
+    /// The `grant` from the list of backups, if `claim` is in another cluster, or was in a deleted namespace whose name
+    /// a new namespace has now.
     pub grant: Option<String>,
 }
 
@@ -199,16 +216,18 @@ pub struct BackupTask {
     pub volume: String,
     pub handle: String,
     pub verb: Verb,
-    /// The request of the user who has asked for the task. The report repeats it.
+    /// The value of the claim's annotation `volumes.quilt.sh/backup-request`, if a user has asked for the task. The
+    /// node repeats it in its report.
     pub request: Option<String>,
     pub keep: Retention,
-    /// Which part of the data a verification reads, such as `2/7`.
+    /// Which part of the data a verification reads, such as `2/7` for the second of seven parts.
     pub part: String,
     /// Why the task cannot be done. The node reports this as its failure.
     pub error: Option<String>,
     /// The time of the control plane, in Unix milliseconds.
     pub issued_at_ms: u64,
-    /// Whether locks in the repository may belong to the claim's former volume, whose node can no longer remove them.
+    /// Whether the node has to remove restic's locks from the repository. The claim may have had another volume before,
+    /// whose node can no longer remove the locks that it has left.
     pub clears_locks: bool,
 }
 
@@ -216,9 +235,10 @@ pub struct BackupTask {
 #[serde(default)]
 pub struct BackupTasks {
     pub tasks: Vec<BackupTask>,
-    /// The names in the request that are no volumes of the node. Release 0.4.0 does not send this.
+    /// The names in the request that are not volumes of the node. quiltd 0.4.0 does not send this field.
     pub unknown: Option<Vec<String>>,
-    /// The epoch of the control plane. A restored one may lack what the node has reported.
+    /// The epoch of the control plane. If it changes, the control plane was restored, and may have lost what the node
+    /// has reported.
     pub epoch: u64,
 }
 
@@ -228,7 +248,7 @@ pub struct BackupTasks {
 pub struct DirectoryReport {
     /// The names of all directories.
     pub handles: Vec<String>,
-    /// Up to 100 of the directories that have the name of no volume.
+    /// Up to 100 of the directories that belong to no PersistentVolume.
     pub unknown: Vec<Orphan>,
 }
 
@@ -236,7 +256,8 @@ pub struct DirectoryReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct DirectoryVerdict {
-    /// Whether a volume lacks its directory. The node then also reports each new directory.
+    /// Whether a PersistentVolume of the node lacks its directory. If so, the node sends a new report whenever a
+    /// directory appears, because that may be the missing one.
     pub has_missing: bool,
 }
 
@@ -279,20 +300,22 @@ pub struct Orphan {
 pub struct RepositoryCheck {
     /// When the last verification began, in Unix milliseconds.
     pub verified_at_ms: Option<u64>,
-    /// Whether the index names data that is missing or corrupt. The next backup would rely on that data.
+    /// Whether restic's index names data that is missing or corrupt. The next backup would rely on that data.
     pub needs_repair: bool,
     /// The IDs of the backups that lack data even after the repair.
     pub damaged: Vec<String>,
-    /// A digest of the files as the last task has left them.
+    /// A digest of the repository's data and index files, as the last task has left them.
     pub files: Option<FilesDigest>,
-    /// The IDs of the backups that copies of the control plane have taken. The replica adds them when the file is read.
+    /// The IDs of the backups that copies of the control plane have taken. They are not stored in the file: the replica
+    /// that serves the file to a node adds them.
     pub of_copies: Vec<String>,
 }
 
-/// Changes if a file of a repository is deleted or overwritten, but not if one is added.
+/// A digest of the names, sizes and times of a repository's files. It changes if a file is deleted or overwritten, but
+/// not if one is added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilesDigest {
-    /// The digest covers the files up to this time, in Unix seconds by the clock of the store.
+    /// The digest covers the files written up to this time, in Unix seconds by the clock of the S3 server.
     pub until: u64,
     pub sha256: String,
 }
@@ -359,7 +382,7 @@ pub struct VolumeStatus {
     /// The progress of the running task.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<String>,
-    /// When the last backup succeeded without skipping its command, in Unix seconds.
+    /// When the last backup succeeded without skipping the Pod's `before-backup` command, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backed_up_at: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,4 +1,5 @@
-//! Workloads, and the placements of their replicas.
+//! Workloads, and their placements. A *workload* runs a number of replicas of one command. A *placement* is one of
+//! those replicas. The *agent* is the program that runs placements on a node.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -135,7 +136,7 @@ pub struct WorkloadSource {
 pub struct Moves {
     /// Always true.
     pub success: bool,
-    /// How many placements move, one after the other.
+    /// How many placements the rebalancing of the workload moves to other nodes, one after the other.
     pub moved: u32,
 }
 
@@ -192,7 +193,7 @@ pub struct Placement {
     pub node_id: Option<String>,
     /// The container id that the agent has reported.
     pub container_id: Option<String>,
-    /// The address of its Pod, once that is reported. Not in the lists of agents.
+    /// The address of its Pod, once that is reported. It is left out of the responses to agents.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pod_ip: Option<String>,
     /// The GPUs that it has on its node.
