@@ -1,7 +1,7 @@
 //! Declarative defaults: the values that Kubernetes' types declare for absent fields.
 //!
-//! Defaults that depend on other fields are in `hooks`, by kind. Some defaults appear only in Kubernetes' OpenAPI
-//! documents. They are artefacts of the generator of these documents, and are not set.
+//! Defaults that depend on other fields are set for each kind by the module `hooks`. Some defaults appear only in
+//! Kubernetes' OpenAPI documents, as artefacts of the generator of these documents. Those defaults are not set.
 
 use serde_json::Value;
 
@@ -36,7 +36,8 @@ mod tests {
     use super::fill;
     use crate::kinds::registry::registry;
 
-    /// A container port gets its protocol, a probe's gRPC service its empty name, an ISCSI volume its interface; nothing else appears.
+    /// A container port gets its protocol, a gRPC probe an empty service name, and an `iscsi` volume its interface. No
+    /// other field is added.
     #[test]
     fn absent_fields_get_their_default() {
         let pods = registry().resource("", "v1", "pods").expect("served");

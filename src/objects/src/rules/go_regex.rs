@@ -15,7 +15,8 @@ enum Preceding<'a> {
     /// Nothing that can be repeated.
     None,
     Expression,
-    /// A repetition, with the pattern's text from its operator on.
+    /// A repetition such as `a*`. Holds the pattern from that operator to its end, for the error message if another
+    /// repetition operator follows.
     Repetition(&'a str),
 }
 
@@ -373,7 +374,8 @@ fn class<'a>(from: &'a str, out: &mut String) -> Result<&'a str, String> {
     }
 }
 
-/// Parses one character of `class`.
+/// Parses one character at the start of `from`, within a class in brackets. `class` is the pattern from the opening
+/// bracket on, for the error message.
 fn member<'a>(from: &'a str, class: &str) -> Result<(char, &'a str), String> {
     match from.chars().next() {
         Some('\\') => character(from),

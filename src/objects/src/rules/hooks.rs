@@ -41,14 +41,15 @@ pub enum InitialStatus {
 
 /// The hooks of one kind. No function may panic, whatever the shape of the object.
 pub struct Hooks {
-    /// Sets absent fields. Runs after the declarative defaults, with `metadata.name` and `namespace` set.
+    /// Sets absent fields. Runs after the constant defaults that the kind's schema declares. `metadata.name` and
+    /// `metadata.namespace` are already set.
     pub defaults: fn(&mut Value),
     pub initial_status: InitialStatus,
-    /// On update, keeps the old values of fields that clients may omit. On create (`old` is `None`), computes fields such as
-    /// labels from the uid.
+    /// On update, keeps the old values of fields that clients may omit. On create (`old` is `None`), computes fields,
+    /// such as the labels that a Job derives from its uid.
     pub prepare: fn(new: &mut Value, old: Option<&Value>),
-    /// Has the job of `prepare`, but runs last before validation, so that no field manager owns the fields that it
-    /// sets.
+    /// Keeps or computes fields like `prepare`, but runs after all other changes, just before validation. So
+    /// `metadata.managedFields` names no owner for the fields that it sets.
     pub finish: fn(new: &mut Value, old: Option<&Value>),
     /// Checks an object, except for its metadata.
     pub validate: fn(&Value, &mut Vec<FieldError>),
@@ -132,8 +133,8 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
             .defaults(pod::defaults)
             .status(InitialStatus::Computed(pod::initial_status))
             .prepare(pod::prepare)
-            // A status update cannot change owner references, because old kubelets send ones that garbage collection
-            // cannot follow.
+            // A status update cannot change owner references, because old kubelets send references that the garbage
+            // collector cannot follow.
             .status_leaves(&["ownerReferences"]),
     ),
     ("", "PodTemplate", Hooks::new().defaults(|object| pod::template(object, &["template"]))),
@@ -381,7 +382,7 @@ pub fn for_kind(kind: &Kind) -> &'static Hooks {
 /// The part of an object that a write changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpdatedPart {
-    /// Everything except the status.
+    /// The object itself: everything except the status, if the kind has a `status` subresource.
     Main,
     /// The `status` subresource: the status, and as much metadata as the kind allows.
     Status,
@@ -391,11 +392,11 @@ pub enum UpdatedPart {
     Resize,
 }
 
-/// Fields of metadata that only the control plane writes.
+/// Fields of `metadata` that a client cannot change with an update.
 pub(crate) const OWN_METADATA: [&str; 7] =
     ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"];
 
-/// Parts of `metadata` that a write through `/status` may change, unless the kind excludes them.
+/// Parts of `metadata` that a write through `/status` may change, unless they are in the kind's `status_leaves`.
 pub const STATUS_METADATA: [&str; 4] = ["annotations", "finalizers", "labels", "ownerReferences"];
 
 /// Whether status is written through its own subresource.
@@ -403,8 +404,8 @@ fn has_status(kind: &Kind) -> bool {
     kind.subresource("status").is_some()
 }
 
-/// Prepares a decoded object with defaults for its creation: sets status and generation, and drops the metadata that
-/// only existing objects have.
+/// Prepares a new object, which is decoded and has its defaults: sets status and generation, and drops the metadata
+/// that only existing objects have.
 ///
 /// The caller has set `metadata.uid`, `name`, `namespace` and `creationTimestamp`.
 pub fn prepare_for_create(kind: &Kind, object: &mut Value) {

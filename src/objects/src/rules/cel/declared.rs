@@ -11,7 +11,7 @@ use crate::kinds::schema::{ListType, Text};
 pub struct Declared {
     pub(crate) shape: Shape,
     pub(crate) nullable: bool,
-    /// Number of items, entries or bytes of the largest value. 0 if the size is fixed.
+    /// The number of items, entries or bytes of the largest value. 0 for numbers, booleans and objects.
     pub(crate) size_max: u64,
     /// Size of the smallest value as JSON, in bytes.
     pub(crate) bytes_min: u64,
@@ -47,8 +47,10 @@ pub(crate) struct Field {
 }
 
 impl Shape {
-    /// Returns an object with those `fields` whose names can be escaped. If two fields have the same name, the last one
-    /// counts.
+    /// Returns the shape of an object with `fields`, which are given by their names in JSON.
+    ///
+    /// Leaves out a field whose name cannot be escaped as a CEL identifier. If two fields have the same name, the last
+    /// one counts.
     pub(crate) fn object<'a>(fields: impl IntoIterator<Item = (&'a str, Arc<Declared>)>) -> Self {
         let field = |(key, value): (&str, _)| Some((escape(key)?, Field { key: key.into(), value }));
         Self::Object(fields.into_iter().filter_map(field).collect())
@@ -150,7 +152,7 @@ impl Declared {
         field
     }
 
-    /// The value of a property, by its name in JSON.
+    /// The declaration of a field, by its name in JSON.
     pub(crate) fn property(&self, key: &str) -> Option<&Arc<Self>> {
         match &self.shape {
             Shape::Object(fields) => fields.get(&escape(key)?).map(|field| &field.value),
@@ -158,7 +160,7 @@ impl Declared {
         }
     }
 
-    /// The items of a list, or the values of a map.
+    /// The declaration of the items of a list, or of the values of a map.
     pub(crate) const fn elements(&self) -> Option<&Arc<Self>> {
         match &self.shape {
             Shape::List { items, .. } => Some(items),

@@ -44,7 +44,7 @@ pub(super) enum Place<'a> {
     /// The value was calculated, and has no place in the schema.
     None,
     At(&'a Declared),
-    /// A key of a map. Its length is not limited, and not counted.
+    /// A key of a map. A schema cannot limit the length of keys, and the estimate takes that length to be 0.
     Key,
     /// The schema does not declare the value.
     Unknown,
@@ -67,7 +67,7 @@ impl Estimate<'_> {
 }
 
 pub(super) struct Estimator<'a> {
-    /// The place of the first variable.
+    /// The place of the expression's first variable, which is `self` in a validation rule.
     root: Place<'a>,
     variables: Vec<Estimate<'a>>,
 }
@@ -217,7 +217,7 @@ impl<'a> Estimator<'a> {
         let filter = fold.filter.as_ref().map_or(0, |filter| self.node(filter).cost);
         let body = self.node(&fold.body);
 
-        // The cost of the macro itself: once, and for each item.
+        // The cost of the macro itself has a fixed part (`once`) and a part for each item (`each`).
         let (once, each) = match fold.kind {
             Macro::All => (1, 3),
             Macro::Exists => (1, 4),

@@ -155,7 +155,7 @@ const fn doubled(size: u64) -> u64 {
     size.div_ceil(5)
 }
 
-/// The size of the items of a list that the schema declares.
+/// Returns the size of the items of `list`. It is unknown unless the schema declares the list.
 fn element_size(list: Option<&Estimate<'_>>) -> Size {
     match list.map(|list| list.place) {
         Some(Place::At(declared)) => {
@@ -168,7 +168,7 @@ fn element_size(list: Option<&Estimate<'_>>) -> Size {
 /// Returns the size of `text` after `old` is replaced by `new`.
 fn replaced(text: Size, old: Size, new: Size) -> Size {
     let (count, kept) = if old.min == 0 {
-        // The replacement is inserted around every character.
+        // An empty `old` matches before every character and at the end of the text.
         (text.max.saturating_add(1), text.max)
     } else if new.max <= old.min {
         (0, text.max)

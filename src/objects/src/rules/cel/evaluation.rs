@@ -27,7 +27,8 @@ pub(crate) struct Evaluation<'a> {
     pub(crate) meter: Meter,
     /// The values of the program's variables, followed by the variables of the running macros.
     variables: Vec<Val<'a>>,
-    /// The variables whose own expression has failed. That is an error only if they are read.
+    /// The failures of variables that are defined by an expression, such as those of an admission policy, by the
+    /// variable's index. A failure here makes the evaluation fail only if the variable is read.
     failed: BTreeMap<usize, Failure>,
     pub(super) authorize: Option<&'a dyn Fn(&AccessCheck) -> Decision>,
     pub(crate) searches: Searches<'a>,
@@ -39,7 +40,7 @@ pub(crate) struct Evaluation<'a> {
 }
 
 impl<'a> Evaluation<'a> {
-    /// Creates an evaluation over these values of the variables. All its runs share the cost `limit`.
+    /// Creates an evaluation with these values of the variables. All calls of `run` together may cost `limit`.
     pub(crate) fn new(variables: Vec<Val<'a>>, limit: u64) -> Self {
         Self {
             meter: Meter::new(limit),
@@ -284,13 +285,14 @@ impl<'a> Evaluation<'a> {
 
     /// Gives the variables of a macro their values.
     fn bind(&mut self, fold: &Loop, first: Val<'a>, second: Option<Val<'a>>) {
-        // Removes variables that a failed macro has left.
+        // Remove the variables of the previous item, and any that an earlier macro has left.
         self.variables.truncate(fold.first);
         self.variables.push(first);
         self.variables.extend(second);
     }
 
-    /// Calls `each` for every item or entry, until it returns true.
+    /// Binds the macro's variables to each item or entry of `range` in turn, and calls `each` with the item's index or
+    /// the entry's key. Stops when `each` returns true.
     fn iterate(
         &mut self,
         fold: &'a Loop,

@@ -67,7 +67,7 @@ impl Expression {
     /// Compiles an expression over these variables.
     ///
     /// # Errors
-    /// When the expression is invalid, in the words of Kubernetes.
+    /// The expression is invalid, or has a type that `returns` does not allow. The message is worded as in Kubernetes.
     pub fn compile(text: &str, variables: &[(&'static str, Variable)], returns: Returns) -> Result<Self, String> {
         let types: Vec<_> = variables.iter().map(|(name, variable)| (*name, variable.ty())).collect();
         let root = Program::compile(text, &types).map_err(|errors| format!("compilation failed: {errors}"))?.root;
@@ -207,7 +207,8 @@ mod tests {
         Expression::compile(text, &[user()], Returns::Condition)
     }
 
-    /// Variables keep their values beside the variables of macros, which may hide them.
+    /// The variables of a macro do not overwrite those of the expression. One with the same name hides the expression's
+    /// variable only within the macro.
     #[test]
     fn there_may_be_any_number_of_variables() {
         let variables = [("object", Variable::Any), ("oldObject", Variable::Any), ("claims", Variable::Map), user()];

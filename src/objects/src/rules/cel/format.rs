@@ -168,7 +168,7 @@ pub(super) fn show(value: &Val<'_>, out: &mut String, meter: &mut Meter) -> Resu
     }
 }
 
-/// Appends a part of a list or map as it would be written in an expression.
+/// Appends an item of a list, or a key or value of a map, as it would be written in an expression.
 fn show_literal(value: &Val<'_>, out: &mut String, meter: &mut Meter) -> Result<(), Failure> {
     let (before, after) = match value {
         Val::Text(_) | Val::OwnedText(_) => ("", ""),

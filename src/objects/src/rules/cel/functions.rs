@@ -7,8 +7,8 @@ use super::types::Type;
 
 /// Defines [`Call`] and the table of signatures.
 ///
-/// A signature is `(parameters) result`, or `receiver.(parameters) result`. `A` and `B` stand for any type, `C` for a
-/// comparable one, and `S` for one that can be summed.
+/// A signature is `(parameters) result`, or `receiver.(parameters) result`, and `|` separates the signatures of one
+/// function. `A` and `B` stand for any type, `C` for a comparable one, and `S` for one that can be summed.
 macro_rules! functions {
     ($($call:ident: $($name:literal)+ => $signatures:literal;)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -177,7 +177,7 @@ impl Call {
     }
 }
 
-/// The type parameters of signatures. Their positions are their numbers.
+/// The type parameters of signatures. Each is represented as `Type::Unknown` with its index in this array.
 const ANY: [&str; 4] = ["A", "B", "C", "S"];
 pub(super) const COMPARABLE: u32 = 2;
 pub(super) const SUMMABLE: u32 = 3;

@@ -7,9 +7,10 @@ pub(super) enum Token {
     /// Names, and the words `true`, `false`, `null` and `in`.
     Name(String),
     Literal(Literal),
-    /// The digits of an `int`. Unsigned, because the smallest `int` has no positive counterpart.
+    /// An `int` literal without its sign. It is a `u64`, because the absolute value of the smallest `int` does not fit
+    /// an `i64`.
     Int(u64),
-    /// An operator or a bracket.
+    /// An operator, a bracket or other punctuation.
     Mark(&'static str),
     End,
 }
@@ -19,7 +20,7 @@ pub(super) struct Lexer<'a> {
     at: usize,
 }
 
-/// The operators and brackets. Longer marks come first, so that the longest one matches.
+/// The texts of operators, brackets and other punctuation. Longer texts come first, so that the longest one matches.
 const MARKS: [&str; 26] = [
     "&&", "||", "==", "!=", "<=", ">=", "<", ">", "!", "+", "-", "*", "/", "%", "?", ":", ".", ",", "(", ")", "[", "]",
     "{", "}", "=", "`",

@@ -173,7 +173,7 @@ fn flatten_into<'a>(list: &Val<'a>, depth: i64, flat: &mut Vec<Val<'a>>, meter: 
     Ok(())
 }
 
-/// Sorts a list by the keys of its items.
+/// Sorts `list` by `keys`, which is a list with the sort key of each item.
 pub(super) fn sort_by<'a>(list: &Val<'a>, keys: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     let count = list.items().ok_or(Failure::NoOverload)?;
     charge_list(2 * count, squared(count).saturating_mul(2), meter)?;

@@ -19,7 +19,7 @@ pub(super) fn global(at: usize, function: String, mut arguments: Vec<Expr>) -> R
 
 /// Returns the expression for a call with a receiver: a macro such as `all`, or a function.
 pub(super) fn member(at: usize, target: Expr, function: String, mut arguments: Vec<Expr>) -> Result<Expr, SyntaxError> {
-    // Kind, number of variables, and whether a filter is among the arguments.
+    // Look up the macro's kind, the number of its variables, and whether one of its arguments is a filter.
     let (kind, variables, has_filter) = match (function.as_str(), arguments.len()) {
         ("all", count @ (2 | 3)) => (Macro::All, count - 1, false),
         ("exists", count @ (2 | 3)) => (Macro::Exists, count - 1, false),
@@ -54,7 +54,7 @@ pub(super) fn member(at: usize, target: Expr, function: String, mut arguments: V
     let filter = if has_filter { Some(rest.remove(0)) } else { None };
     let body = match rest.pop() {
         Some(body) => body,
-        // `filter` keeps the items themselves.
+        // The macro `filter` has no body, so use its variable as the body: the result has the items themselves.
         None => node(at, ExprKind::Name(names.first().cloned().unwrap_or_default()))?,
     };
     node(at, ExprKind::Fold(Box::new(Fold { kind, range: target, variables: names, filter, body })))

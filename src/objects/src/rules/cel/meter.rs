@@ -1,8 +1,8 @@
 //! [`Meter`] limits the steps and the memory of the evaluation of a CEL expression.
 //!
-//! Work whose time depends on the size of the data is charged before it is done. The costs are those of Kubernetes, so
-//! that an expression that stays within the limits there does so here. Work that Kubernetes does not count, such as comparing
-//! the fields of objects, is charged in tenths of a unit.
+//! Work whose time depends on the size of the data is charged before it is done. Costs are counted in the *units* of
+//! Kubernetes' CEL cost limits, and an operation costs as many units as it does there. In addition, work that
+//! Kubernetes does not count, such as comparing the fields of objects, is charged in tenths of a unit.
 
 use std::borrow::Cow;
 
@@ -16,7 +16,8 @@ const ERROR_COST: u64 = 5;
 /// Why an expression has no value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// The limit is reached. Unlike errors, this is never ignored.
+    /// The cost limit or the memory limit is exceeded. Unlike the other failures, this one is never ignored by `&&` and
+    /// `||`.
     Limit,
     /// An error of the expression. `&&` and `||` ignore it if another term decides.
     Error(Cow<'static, str>),
@@ -82,7 +83,7 @@ impl Meter {
         self.charge((length as u64).div_ceil(10))
     }
 
-    /// Charges for an error that may be ignored.
+    /// Charges for an error in one term of `&&`, `||`, `all` or `exists`, after which the evaluation continues.
     pub(crate) fn catch(&mut self) -> Result<(), Failure> {
         self.charge(ERROR_COST)
     }

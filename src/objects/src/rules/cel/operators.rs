@@ -136,8 +136,8 @@ pub(super) fn add<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<'a
     })
 }
 
-/// Concatenates two lists. For sets this is the union. In lists with keys, items of the second list replace those of
-/// the first.
+/// Concatenates two lists. If `a` has the `x-kubernetes-list-type` `set` or `map`, an item of `b` replaces the item of
+/// `a` that is equal to it or has the same keys, instead of being appended.
 fn concatenate<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Outcome<'a> {
     let count = a.size() + b.size();
     meter.allocate_items(count)?;

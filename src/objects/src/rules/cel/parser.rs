@@ -16,7 +16,8 @@ pub(crate) const DEPTH_MAX: u16 = 100;
 const OPERAND: &str =
     "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
 
-/// The reserved words, which cannot be identifiers. `true`, `false`, `null` and `in` are not listed.
+/// The reserved words, which cannot be identifiers. `true`, `false`, `null` and `in` cannot either, but are not listed
+/// because they have a meaning of their own.
 pub(crate) const RESERVED: [&str; 17] = [
     "as",
     "break",
@@ -255,7 +256,7 @@ impl Parser<'_> {
         self.negated(count, at, name, Self::member)
     }
 
-    /// Parses repeated negations. An even number of them has no effect.
+    /// Parses the operand that follows `count` negations, and applies them. An even number of negations has no effect.
     fn negated(
         &mut self,
         count: usize,

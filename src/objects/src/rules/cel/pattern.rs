@@ -56,7 +56,7 @@ pub(crate) struct Scratch {
 }
 
 impl Scratch {
-    /// The size of the states. The time to build them is proportional to it.
+    /// The size of the states in bytes. The time that it took to build them is proportional to this size.
     pub(crate) fn bytes(&self) -> usize {
         [&self.forward, &self.reverse].into_iter().flatten().map(hybrid::dfa::Cache::memory_usage).sum()
     }
@@ -121,7 +121,7 @@ impl Pattern {
         })
     }
 
-    /// The size of the compiled pattern. The time to compile it is proportional to it.
+    /// The size of the compiled pattern in bytes. The time that it took to compile is proportional to this size.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }

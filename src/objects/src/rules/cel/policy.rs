@@ -17,7 +17,7 @@ use super::special::Special;
 use super::types::Type;
 use super::value::Val;
 
-/// The most that the expressions of a policy may cost together, for one binding and parameter.
+/// The most that the expressions of a policy may cost together, for one binding of the policy and one parameter object.
 pub const POLICY_BUDGET: u64 = 10_000_000;
 /// The most that a list of match conditions may cost together.
 pub const CONDITIONS_BUDGET: u64 = 2_500_000;
@@ -34,7 +34,7 @@ const DEFINED_MAX: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Output {
     Bool,
-    /// A message. It cannot use the authorizer.
+    /// A string, for a `messageExpression`. Such an expression cannot use the variable `authorizer`.
     Text,
     TextOrNull,
     ApplyConfiguration,
@@ -46,7 +46,7 @@ pub enum Output {
 pub struct Environment {
     dialect: Dialect,
     types: Vec<(String, Type)>,
-    /// The programs of `variables`, or why they could not be compiled.
+    /// For each variable that the policy defines in `spec.variables`, its program or why it could not be compiled.
     defined: Vec<Result<Program, String>>,
 }
 
@@ -143,7 +143,8 @@ impl Environment {
     /// Defines `variables.NAME` for the expressions that are compiled later.
     ///
     /// # Errors
-    /// The expression is invalid. The expressions that use the variable then fail when they run.
+    /// The policy has too many variables, or the expression is invalid. In the second case the variable is still
+    /// defined, and the expressions that read it fail when they run.
     pub fn add_variable(&mut self, name: &str, text: &str) -> Result<(), String> {
         if self.defined.len() >= DEFINED_MAX {
             return Err(format!("a policy may have at most {DEFINED_MAX} variables"));
@@ -158,7 +159,7 @@ impl Environment {
     }
 
     /// # Errors
-    /// The expression is invalid, in the words of Kubernetes.
+    /// The expression is invalid, or does not have the type `output`. The message is worded as in Kubernetes.
     pub fn compile(&self, text: &str, output: Output) -> Result<Compiled, String> {
         let program = self.check(text, output != Output::Text)?;
 

@@ -65,7 +65,7 @@ pub(crate) enum NodeKind {
         field: Selected,
     },
     List {
-        /// The flag marks items such as `?item`.
+        /// The items, each with whether it is optional, as in `[?item]`.
         items: Vec<(Node, bool)>,
         /// Whether all items are literals.
         is_constant: bool,
@@ -88,7 +88,7 @@ pub(crate) enum NodeKind {
     Fold(Box<Loop>),
 }
 
-/// A pattern that is compiled with the expression.
+/// A regular expression that is a literal, and so is compiled together with the CEL expression.
 #[derive(Debug)]
 pub(crate) struct CallPattern {
     pub(crate) pattern: Pattern,
@@ -104,7 +104,7 @@ pub(crate) struct Selected {
     pub(crate) field: Option<(Box<str>, Arc<Declared>)>,
 }
 
-/// A macro with variables. They are numbered from `first`.
+/// A macro that binds variables, such as `all` or `map`. Its variables have the indexes from `first` on.
 #[derive(Debug)]
 pub(crate) struct Loop {
     pub(crate) kind: Macro,

@@ -25,7 +25,8 @@ pub(super) const fn cost(text: usize, pattern: usize) -> u64 {
 }
 
 impl<'a> Searches<'a> {
-    /// Searches `text` for `pattern`. `known` is the compiled pattern if it is a literal.
+    /// Runs `search` with the compiled `pattern`, and charges for a search of `text`. If the pattern is a literal, it
+    /// is compiled already and passed as `known`.
     pub(super) fn search<T>(
         &mut self,
         text: &str,

@@ -47,8 +47,8 @@ impl Amount {
 
         let is_integer = match ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"].iter().position(|own| *own == suffix) {
             Some(step) => fraction.is_empty() && digits + 3 * (step + 1) < 15,
-            // With a decimal suffix, it is an integer only if the place value of the last digit is whole: 100 in
-            // `1.5k`, but not 0.001 in `1000m`.
+            // Without a binary suffix, a quantity is an integer only if the place value of its last digit is whole.
+            // That value is 100 in `1.5k`, but 0.001 in `1000m`.
             None => {
                 let last =
                     if fraction.is_empty() { "1".to_owned() } else { format!("0.{:0>1$}", 1, fraction.len().min(99)) };
@@ -347,7 +347,8 @@ impl Format {
         }
     }
 
-    /// The length of the pattern from which Kubernetes calculates the cost.
+    /// The length of the regular expression that Kubernetes assumes when it calculates the cost of checking this
+    /// format.
     pub(super) const fn pattern_length(self) -> usize {
         match self {
             Self::Dns1123Label | Self::Dns1035Label | Self::Dns1123LabelPrefix | Self::Dns1035LabelPrefix => 30,

@@ -44,10 +44,10 @@ pub(crate) enum ExprKind {
         target: Option<Box<Expr>>,
         arguments: Vec<Expr>,
     },
-    /// The flag marks items such as `?item`.
+    /// The items of a list, each with whether it is optional, as in `[?item]`.
     List(Vec<(Expr, bool)>),
     Map(Vec<(Expr, Expr, bool)>),
-    /// `Object.spec{field: value}`. The keys are literals.
+    /// An object of a named type, such as `Object.spec{field: value}`. The field names are stored as string literals.
     Struct(String, Vec<(Expr, Expr, bool)>),
     And(Vec<Expr>),
     Or(Vec<Expr>),

@@ -152,7 +152,8 @@ fn split<'a>(text: &str, separator: &str, count: Option<&Val<'_>>, meter: &mut M
     let count = limit(count)?.unwrap_or(usize::MAX);
 
     if separator.is_empty() {
-        // One part for each character; the last part has the rest.
+        // An empty separator makes each character a part. If `count` limits the parts, the last one has the rest of the
+        // text.
         let mut parts = Vec::new();
         let mut rest = text;
         while parts.len() < count

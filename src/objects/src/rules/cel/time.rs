@@ -14,7 +14,7 @@ const NANOS: i64 = 1_000_000_000;
 /// The time from which seconds are counted. Civil times are used, since jiff's `Timestamp` lacks the last day of the
 /// year 9999.
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
-/// The seconds of the years 1 to 9999.
+/// The range of valid timestamps, the years 1 to 9999, in seconds since `EPOCH`.
 const SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
 
 /// A timestamp with the offset that it was written with.
@@ -195,7 +195,8 @@ pub(super) fn parse_date(text: &str) -> Option<Time> {
     parse_timestamp(&format!("{text}T00:00:00Z"))
 }
 
-/// Parses a value with the format `duration`: a duration of Go, or an amount in words such as `2 days`.
+/// Parses a string whose schema has `format: duration`, and returns nanoseconds. Accepts Go's syntax, such as `1h30m`,
+/// or an amount in words, such as `2 days`.
 pub(super) fn parse_format(text: &str) -> Option<i64> {
     if let Some(nanos) = duration::parse(text) {
         return Some(nanos);
@@ -217,7 +218,7 @@ pub(super) fn parse_format(text: &str) -> Option<i64> {
     duration::parse(&format!("{number}{unit}"))?.checked_mul(scale)
 }
 
-/// The hours, minutes, seconds or milliseconds of a duration.
+/// Returns the whole duration in hours, minutes, seconds or milliseconds, as `call` selects, without the fraction.
 pub(super) const fn duration_part(nanos: i64, call: Call) -> i64 {
     nanos
         / match call {

@@ -24,7 +24,7 @@ pub(crate) enum Type {
     Cidr,
     Semver,
     Format,
-    /// One of the types of the `authorizer`, by its name.
+    /// A type of Kubernetes' authorization library for CEL, by its name, such as `Authorizer` or `ResourceCheck`.
     Authorization(&'static str),
     List(Arc<Type>),
     /// A map, with the types of its keys and its values. Keys are scalars.
@@ -199,8 +199,8 @@ impl Unknowns {
         }
     }
 
-    /// Whether a value of type `from` is valid where `to` is expected. If it is, the unknown types keep what this has
-    /// inferred for them.
+    /// Whether a value of type `from` is valid where `to` is expected. If so, what this call has inferred about unknown
+    /// types is kept. Otherwise it is undone.
     pub(crate) fn accepts(&mut self, to: &Type, from: &Type) -> bool {
         let mark = self.changes.len();
         let accepted = self.try_accept(to, from);
@@ -210,7 +210,7 @@ impl Unknowns {
         accepted
     }
 
-    /// Turns an inferred type into [`Type::Dyn`].
+    /// Sets the type variable `number` to [`Type::Dyn`], whatever was inferred for it.
     pub(crate) fn set_any(&mut self, number: u32) {
         let mut number = number;
         while let Some(Type::Unknown(next)) = self.get(number) {

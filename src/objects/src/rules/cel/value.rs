@@ -22,7 +22,7 @@ pub(crate) enum Val<'a> {
     Int(i64),
     Uint(u64),
     Double(f64),
-    /// A string of a variable or the expression.
+    /// A string that is borrowed from a variable or from a literal in the expression.
     Text(&'a str),
     /// A string that the evaluation has created.
     OwnedText(Rc<str>),
@@ -50,7 +50,7 @@ impl From<Special> for Val<'_> {
     }
 }
 
-/// Reads a variable, or a part of one.
+/// Converts the JSON of a variable, or of a part of one, to a value of the type `declared`.
 pub(crate) fn read<'a>(json: &'a Value, declared: &'a Declared) -> Result<Val<'a>, Failure> {
     let wrong = |expected: &str| Failure::from(format!("invalid data, expected {expected}"));
     Ok(match (&declared.shape, json) {
@@ -324,12 +324,12 @@ fn equal_lists(a: &Val<'_>, b: &Val<'_>, meter: &mut Meter) -> Result<bool, Fail
         return Ok(false);
     }
 
-    // Sets, and lists whose items have keys, are equal in any order.
+    // The order of the items does not matter if `a` has the `x-kubernetes-list-type` `set` or `map`.
     let is_ordered = !matches!(a, Val::Array(_, declared)
         if matches!(&declared.shape, Shape::List { kind: ListType::Set | ListType::Map(_), .. }));
     for number in 0..count {
         let Some(item) = a.item(number).transpose()? else { return Ok(false) };
-        // The search begins at the same position, where the equal item usually is.
+        // Search `b` from the position that the item has in `a`, because the equal item is usually there.
         let mut places = (number..count).chain(0..number).take(if is_ordered { 1 } else { count });
         let found = places.try_fold(false, |found, place| {
             if found {

@@ -1,5 +1,8 @@
-//! Establishes a CustomResourceDefinition, so that its objects are served. A controller does so soon after a definition
-//! is created. A write that also creates objects of the new kind establishes the definition at once, in the same way.
+//! Establishes a CustomResourceDefinition (a *definition*), so that its objects are served.
+//!
+//! Normally a controller does so soon after the definition is created. But a transaction that may create both a
+//! definition and objects of its kind, as when a manifest is applied, establishes the definition itself with this
+//! module.
 
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
@@ -14,8 +17,8 @@ pub const ESTABLISHED: Outcome = ("True", "InitialNamesAccepted", "the initial n
 /// The finalizer that keeps a definition until its objects are deleted.
 pub const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-/// Accepts the names of a complete definition, marks it as established, and adds the finalizer. The caller has checked
-/// that no other definition uses the names.
+/// Copies `spec.names` to `status.acceptedNames`, marks the definition as established, and adds the finalizer. The
+/// caller has checked that no other definition uses the names.
 pub fn establish(definition: &mut Value, now: &str) {
     let names = field::get(definition, &["spec", "names"]).cloned();
     field::set_or_remove(definition, &["status", "acceptedNames"], names);

@@ -1,4 +1,5 @@
-//! Builds the kinds of a CustomResourceDefinition, one for each served version.
+//! Builds a `Kind`, the description from which the API serves objects, for each served version of a
+//! CustomResourceDefinition (a *definition*).
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,8 +14,10 @@ use crate::kinds::registry::registry;
 use crate::kinds::schema::{Gvk, Text};
 use crate::kinds::{Generation, Kind, Origin, Scope, Subresource, Verb, api_version, rank_version};
 
-/// Each served version gets its own copy of the definition's names and conversion settings. This limits the total size
-/// of those copies. Versions that would exceed it are not served.
+/// The limit on the total size of the copies of the definition's names and conversion settings.
+///
+/// Each served version gets its own copy. Versions that would exceed the limit are not served, except that the first
+/// always is.
 const COPIED_BYTES_MAX: usize = 8 << 20;
 /// The factor by which short names take more room in memory than in JSON.
 const NAMES_WEIGHT: usize = 16;
@@ -31,7 +34,8 @@ pub fn is_established(definition: &Value) -> bool {
         && registry().stored(group, plural).is_none()
 }
 
-/// Returns the kinds of all served versions, even if the definition is not established.
+/// Returns the kinds of the served versions, as many as `COPIED_BYTES_MAX` allows, even if the definition is not
+/// established.
 #[must_use]
 pub fn kinds(definition: &Value) -> Vec<Arc<Kind>> {
     let known = Versions::new(versions(definition).iter().map(|version| schema(definition, version)).collect());

@@ -130,7 +130,8 @@ impl<'a> Review<'a> {
         let answer: Answer<'_> =
             serde_json::from_slice(answer).map_err(|error| format!("the response is not a {KIND}: {error}"))?;
 
-        // As in Kubernetes, a `v1beta1` webhook may answer with a wrong type and uid.
+        // As in Kubernetes, the `apiVersion`, `kind` and `uid` of the answer are not checked if the request was in
+        // `v1beta1`.
         let is_checked = self.version == "v1";
         let version = answer.api_version.unwrap_or_default();
         let kind = answer.kind.unwrap_or_default();
@@ -267,7 +268,7 @@ mod tests {
         review.read(answer.to_string().as_bytes())
     }
 
-    /// The request has the first version that both sides know.
+    /// The request uses the first of the webhook's `conversionReviewVersions` that this server knows.
     #[test]
     fn the_request_names_the_objects_and_the_version() {
         let objects = [database("a"), database("b")];
@@ -371,7 +372,7 @@ mod tests {
         );
     }
 
-    /// Answers in `v1beta1` are not checked for their type and uid.
+    /// The answer to a `v1beta1` request needs no `apiVersion`, `kind` or `uid`.
     #[test]
     fn older_webhooks_need_no_uid() {
         let answer = json!({"response": {"convertedObjects": [converted("a")], "result": {"status": "Success"}}});

@@ -1,4 +1,5 @@
-//! Builds the types of a custom kind from its schema: which fields there are, and how they merge.
+//! Converts the OpenAPI schema of a custom kind to a table of types (`Schema`) like that of the built-in kinds. The
+//! types say which fields there are, and how lists and maps merge.
 //!
 //! Where any value is allowed the type is [`Shape::Json`], or an object that preserves unknown fields.
 

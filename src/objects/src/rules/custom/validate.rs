@@ -9,7 +9,10 @@ use crate::kinds::crd::Version;
 use crate::kinds::crd::WrittenPart;
 
 impl Version {
-    /// Checks `new`, or only its status. Errors in values that are the same in `old` are ignored.
+    /// Checks `new` against the schema and the CEL rules of this version of a CustomResourceDefinition.
+    ///
+    /// If `part` is the status, only the status is checked against the schema's keywords. A value that is the same in
+    /// `old` may violate these keywords, and the CEL rules that do not refer to `oldSelf`.
     pub(crate) fn check(&self, new: &Value, old: Option<&Value>, part: WrittenPart, errors: &mut Vec<FieldError>) {
         match (part, old) {
             (WrittenPart::Status, Some(old)) => values::check_status(&self.schema, new, old, errors),
@@ -25,8 +28,8 @@ impl Version {
             return;
         }
 
-        // Skip the CEL rules if the object has errors that they cannot cope with, because they rely on values that
-        // match the schema. When they run, they see the whole object, even if only the status changes.
+        // The CEL rules rely on values that match the schema, so skip them after errors such as a wrong type or a
+        // missing required field. When they run, they see the whole object, even if only the status changes.
         if errors.iter().any(|error| error.reason.prevents_rules()) {
             let detail = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
             errors.push(FieldError::invalid(&Path::new("<nil>"), &Value::Null, detail));

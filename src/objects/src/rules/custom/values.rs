@@ -1,9 +1,9 @@
 //! Validates custom objects against their schema, with the messages of Kubernetes.
 //!
-//! Three things are checked: the keywords of the schema, embedded resources, and that the items of sets and of lists
-//! with keys are unique. An update may keep invalid values that it does not change, since the schema may have become
-//! stricter after the object was written. The work of a check is limited, since users write both the schema and the
-//! object.
+//! Three things are checked: the keywords of the schema, embedded resources, and that lists with the
+//! `x-kubernetes-list-type` `set` or `map` have no duplicates. An update may keep invalid values that it does not
+//! change, since the schema may have become stricter after the object was written. The work of a check is limited by a
+//! `Budget` of steps, since users write both the schema and the object.
 
 mod embedded;
 mod format;
@@ -32,7 +32,8 @@ pub(super) const SHOWN_BYTES_MAX: usize = 4096;
 
 /// Checks `new`, which is at `at`, and adds its errors to `errors`. `old` is the value before an update.
 ///
-/// Unlike most validation functions, this one ignores errors in parts that equal `old`.
+/// A part that equals its counterpart in `old` may violate the schema's keywords, and duplicates are accepted if `old`
+/// has some too. Embedded resources are always checked.
 pub fn check(schema: &Structural, new: &Value, old: Option<&Value>, at: &Path, errors: &mut Vec<FieldError>) {
     check_within(&mut Budget::default(), schema, new, old, at, errors);
 }
@@ -53,8 +54,8 @@ pub(super) fn check_within(
     found.report(errors);
 }
 
-/// Checks only the `status` of an object that was changed through the subresource. `schema` is the schema of the whole
-/// object.
+/// Checks an object that was changed through the status subresource: the schema's keywords only for `status`, and
+/// duplicates in the whole object. `schema` is the schema of the whole object.
 pub fn check_status(schema: &Structural, new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     let mut found = Errors::default();
     if let (Some(schema), Some(status)) = (schema.properties.get("status"), new.get("status")) {
@@ -65,7 +66,7 @@ pub fn check_status(schema: &Structural, new: &Value, old: &Value, errors: &mut 
     found.report(errors);
 }
 
-/// Returns the error of an invalid `pattern`, as Go reports it.
+/// Returns the error of an invalid `pattern`, as Go reports it. Also returns an error if `budget` is used up.
 pub(super) fn pattern_error(budget: &mut Budget, pattern: &str) -> Option<String> {
     if !budget.spend(1) {
         return Some("the patterns of this schema are too large together".to_owned());
@@ -122,7 +123,7 @@ fn whole(at: &Path) -> Path {
     if at.to_string().is_empty() { Path::new("<nil>") } else { at.clone() }
 }
 
-/// Returns an error that shows no value.
+/// Returns an error about the whole value at `at`. The message shows `""` in place of the value.
 fn general(at: &Path, detail: &str) -> FieldError {
     FieldError::new(FieldErrorReason::Invalid, &whole(at), Some("\"\""), detail)
 }

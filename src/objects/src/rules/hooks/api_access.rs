@@ -12,8 +12,10 @@ use crate::rules::system_objects::ROOT_CA;
 pub const API_ACCESS_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// The prefix of the name of the API access volume.
 const VOLUME_PREFIX: &str = "kube-api-access-";
-/// The lifetime of the token. As in Kubernetes, it is an hour and 7 seconds, so that a token with the default lifetime
-/// can be recognised.
+/// The lifetime that the volume requests for the token. As in Kubernetes, it is an hour and 7 seconds.
+///
+/// The token issuer recognises this unusual value and makes such a token valid for longer, because a program may read
+/// its token only once.
 const TTL_SECS: i64 = 3607;
 /// The longest name of an existing API access volume that is reused. Each container gets a copy of the name before
 /// validation runs, so a very long name could make the Pod huge.
@@ -21,8 +23,10 @@ const NAME_BYTES_MAX: usize = 253;
 /// The lists of the containers that mount the volume.
 const APPLIES_TO: [&str; 2] = ["initContainers", "containers"];
 
-/// Completes the spec of a new Pod. `account` is its service account, if that exists already, and `suffix` ends the name of
-/// the volume.
+/// Adds the image pull secrets and the API access volume to the spec of a new Pod.
+///
+/// `account` is the Pod's service account, if that exists already. `suffix` is the end of the volume's name. A Pod
+/// keeps its own image pull secrets if it has any, and gets no volume if `automountServiceAccountToken` is false.
 pub fn join_service_account(spec: &mut Value, account: Option<&Value>, suffix: &str) {
     if field::items(spec, &["imagePullSecrets"]).is_empty()
         && let Some(secrets) = account.and_then(|account| field::get(account, &["imagePullSecrets"]))

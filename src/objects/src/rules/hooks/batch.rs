@@ -49,8 +49,8 @@ pub(super) fn job_prepare(new: &mut Value, old: Option<&Value>) {
     }
 }
 
-/// Makes a new Job select its Pods by its own uid, so that two Jobs never share a Pod. An update that omits the
-/// selector keeps the old selector and its labels.
+/// Makes a new Job select its Pods by the Job's uid, so that two Jobs never share a Pod, unless it sets
+/// `manualSelector`. An update that omits the selector keeps the old selector and its labels.
 fn generate_selector(new: &mut Value, old: Option<&Value>) {
     if let Some(old) = old {
         if field::get(new, &["spec", "selector"]).is_none() {
@@ -78,7 +78,8 @@ fn generate_selector(new: &mut Value, old: Option<&Value>) {
     field::set(new, &["spec", "selector"], json!({"matchLabels": {"batch.kubernetes.io/controller-uid": uid}}));
 }
 
-/// The labels by which a Job finds its Pods, and their old names, which clients still use.
+/// The labels that a Job generates for its Pods: the Job's uid and name, each also under the older key without a
+/// prefix, which clients still use.
 pub const JOB_LABELS: [&str; 4] =
     ["batch.kubernetes.io/controller-uid", "batch.kubernetes.io/job-name", "controller-uid", "job-name"];
 

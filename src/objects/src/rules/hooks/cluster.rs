@@ -36,8 +36,8 @@ pub(super) fn csi_driver_defaults(object: &mut Value) {
     }
 }
 
-/// Sets the defaults of both versions of a HorizontalPodAutoscaler. `v2` has a list of metrics, which defaults to 80 %
-/// CPU utilization.
+/// Sets the defaults of a HorizontalPodAutoscaler in `autoscaling/v1` or `v2`. Only `v2` has a list of metrics, which
+/// defaults to 80 % CPU utilization.
 pub(super) fn autoscaler_defaults(object: &mut Value) {
     let is_v1 = field::text(object, &["apiVersion"]) == Some("autoscaling/v1");
     let Some(spec) = field::get_mut(object, &["spec"]) else { return };
@@ -160,7 +160,8 @@ pub(super) fn definition_defaults(object: &mut Value) {
     }
 }
 
-/// Adds the storage version to `storedVersions`: from now on, objects may be stored in it.
+/// Adds the storage version of a CustomResourceDefinition to its `status.storedVersions`, because objects may be stored
+/// in that version from now on.
 pub(super) fn definition_prepare(new: &mut Value, _: Option<&Value>) {
     let versions = field::items(new, &["spec", "versions"]).iter();
     let storage = versions.filter(|version| field::flag(version, &["storage"])).find_map(|version| version.get("name"));

@@ -33,12 +33,13 @@ pub(crate) fn prepare_for_create(kind: &Kind, object: &mut Value) {
     let sent = is(kind, "Job").then(|| object["spec"].clone());
     super::prepare_for_create(kind, object);
 
-    // A CSIDriver gets its first generation with its first change.
+    // A new CSIDriver has no `metadata.generation`. Its first change sets the generation to 1.
     if kind.custom.is_none() && kind.kind == "CSIDriver" {
         field::remove(object, &["metadata", "generation"]);
     }
 
-    // A Job keeps the client's own values of the generated selector and labels, so that validation can refuse them.
+    // If the client set a Job's selector or generated labels itself, restore its values, which the call above has
+    // overwritten. Validation can then refuse them.
     if let Some(sent) = sent {
         let labels = JOB_LABELS.map(|label| vec!["template", "metadata", "labels", label]);
         let selected = field::map(&sent, &["selector", "matchLabels"]).into_iter().flatten();
@@ -64,7 +65,7 @@ pub(crate) fn complete_update(kind: &Kind, new: &mut Value, old: &Value, part: U
     } else if is(kind, "DaemonSet") && part == UpdatedPart::Main {
         let before = field::text(old, &TEMPLATE_GENERATION).and_then(|text| text.parse::<i64>().ok());
         let has_changed = field::at(new, &["spec", "template"]) != field::at(old, &["spec", "template"]);
-        // A DaemonSet that is older than the annotation gets it when its template next changes.
+        // A stored DaemonSet without the annotation `TEMPLATE_GENERATION` gets it when its template next changes.
         if before.is_some() || has_changed {
             let generation = before.unwrap_or(1).saturating_add(i64::from(has_changed));
             field::set(new, &TEMPLATE_GENERATION, generation.to_string());
@@ -72,7 +73,7 @@ pub(crate) fn complete_update(kind: &Kind, new: &mut Value, old: &Value, part: U
     }
 }
 
-/// Completes a new Pod, whoever creates it. Leaves other kinds alone.
+/// Sets the derived values of a new Pod, whether a client or a controller creates it. Leaves other kinds alone.
 pub(crate) fn complete_pod(kind: &Kind, pod: &mut Value) {
     if !is(kind, "Pod") {
         return;
@@ -108,8 +109,8 @@ pub(crate) fn complete_pod(kind: &Kind, pod: &mut Value) {
     }
 }
 
-/// Keeps the stored fields that differ from the update only by derived values, so that a Pod's manifest can be applied
-/// again.
+/// Keeps the stored value of each field of a Pod that differs from the update only by derived values. So the Pod's
+/// original manifest, which lacks these values, can be applied again.
 fn keep_derived(kind: &Kind, new: &mut Value, old: &Value) {
     const FIELDS: [&str; 4] = ["affinity", "topologySpreadConstraints", "resources", "terminationGracePeriodSeconds"];
     if FIELDS.iter().all(|field| field::at(new, &["spec", field]) == field::at(old, &["spec", field])) {
@@ -126,7 +127,8 @@ fn keep_derived(kind: &Kind, new: &mut Value, old: &Value) {
     }
 }
 
-/// Adds the Pod's own values of `matchLabelKeys` and `mismatchLabelKeys` to the selector.
+/// For each key in `matchLabelKeys` and `mismatchLabelKeys` of an affinity term or a topology spread constraint, adds
+/// an expression with the Pod's value of that label to the `labelSelector`.
 fn merge_label_keys(term: &mut Value, labels: &Value) {
     const EXPRESSIONS: [&str; 2] = ["labelSelector", "matchExpressions"];
     if field::get(term, &["labelSelector"]).is_none() {

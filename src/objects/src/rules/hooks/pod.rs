@@ -32,8 +32,8 @@ pub(super) fn defaults(pod: &mut Value) {
 
 /// Defaults each `hostPort` to the `containerPort` if the Pod uses the host's network.
 ///
-/// Templates do not get this default, but templates that earlier releases stored have it. So callers set it on both
-/// templates before they compare them.
+/// Pod templates do not get this default, but templates that earlier releases of `quiltd` stored have it. So code that
+/// compares two templates first calls this function on both.
 pub fn default_host_ports(spec: &mut Value) {
     if !field::flag(spec, &["hostNetwork"]) {
         return;
@@ -120,8 +120,11 @@ fn pod_spec_defaults(spec: &mut Value) {
 /// The default lifetime of a projected service account token.
 const TOKEN_SECS: i64 = 3600;
 
-/// Sets the defaults of volumes that depend on whether feature level 3 is reached. The *feature level* is a replicated
-/// number that enables new behaviour only once all control-plane replicas support it.
+/// Sets the defaults of volumes that depend on the feature level, which `rules` gives.
+///
+/// The *feature level* is a replicated number that enables new behaviour only once all control-plane replicas support
+/// it. Below level 3, a projected token whose `expirationSeconds` is 0 gets the default lifetime. From level 3 on, an
+/// image volume gets its pull policy.
 pub(crate) fn complete_volumes(kind: &crate::kinds::Kind, object: &mut Value, rules: Rules) {
     let Some(spec) = pod_spec::path(kind).and_then(|path| field::get_mut(object, path)) else { return };
 
@@ -341,8 +344,10 @@ pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
     }
 }
 
-/// Copies the fields that a resize may change from `sent`. If a list in `sent` names other containers than the Pod has,
-/// the whole list is copied, so that validation refuses the change.
+/// Copies the fields that a resize may change from `sent`, the Pod in the request.
+///
+/// If a list of containers in `sent` has other names than in `pod`, the whole list is copied, so that validation
+/// refuses the change.
 pub(super) fn take_resources(pod: &mut Value, sent: &Value) {
     field::keep(pod, sent, &["spec", "resources"]);
     for list in ["containers", "initContainers"] {

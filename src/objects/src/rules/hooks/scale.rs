@@ -8,13 +8,15 @@ use serde_json::{Value, json};
 
 use crate::kinds::{Kind, crd};
 
-/// The placeholder for the replicas of a custom object that has none, in the Scale that a patch is applied to.
+/// The value of `spec.replicas` in a Scale whose custom object has no replica count. Only `before_patch` returns such a
+/// Scale, and `write` refuses it unless the patch has replaced the value.
 const UNSET: i64 = i32::MIN as i64;
 
 /// Returns the Scale of `object`.
 ///
 /// # Errors
-/// A custom object without replicas at the path in its definition, or with a value of the wrong type.
+/// A custom object has no replica count at the `specReplicasPath` of its CustomResourceDefinition, or has a value of
+/// the wrong type.
 pub fn read(kind: &Kind, object: &Value) -> Result<Value, Status> {
     let scale = before_patch(kind, object)?;
     match custom_scale(kind) {

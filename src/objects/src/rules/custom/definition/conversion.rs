@@ -1,5 +1,5 @@
-//! Checks `spec.conversion` of a CustomResourceDefinition. Admission webhooks share the checks of `clientConfig` and of
-//! review versions.
+//! Checks `spec.conversion` of a CustomResourceDefinition (a *definition*). The checks of `clientConfig` and of the
+//! list of review versions are also used for admission webhooks.
 
 use std::collections::HashSet;
 

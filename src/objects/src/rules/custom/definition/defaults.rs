@@ -28,7 +28,8 @@ fn check_defaults(schema: &Structural, at: &Path, budget: &mut Budget, errors: &
         }
     }
 
-    // Do not descend into `additionalProperties`. Its defaults are validated as part of each object that gets them.
+    // Do not descend into `additionalProperties`. A default there is not checked now, but as part of each custom object
+    // that it is filled into.
     if let Some(items) = &schema.items {
         check_defaults(items, &at.child("items"), budget, errors);
     }
@@ -53,7 +54,8 @@ fn run_rules_on_defaults(schema: &Structural, at: &Path, limit: &mut u64, errors
 
     if let Some(default) = &schema.default {
         let rules = Rules::compile_value(schema);
-        // A rule is compiled again for each default that contains its field, so compiling counts towards the limit.
+        // A field's rules are compiled again for the default of each enclosing field, so compiling counts towards the
+        // limit.
         let remaining = limit.saturating_sub(rules.cost());
         *limit = rules.check_within(remaining, default, None, &at.child("default"), errors);
     }

@@ -57,7 +57,8 @@ pub(crate) fn resolve<'s>(
     Ok((names, place))
 }
 
-/// Parses `'name']`. Returns the name and the text after the bracket.
+/// Parses `'name']`, which is the rest of `['name']` after the opening bracket. Returns the name and the text after the
+/// closing bracket.
 fn parse_quoted_name(text: &str) -> Result<(String, &str), String> {
     let inner = text.strip_prefix('\'').ok_or_else(|| {
         format!("expected single quoted string but got {}", text.split(['.', '[', ']']).next().unwrap_or_default())

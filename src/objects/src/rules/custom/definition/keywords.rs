@@ -17,7 +17,7 @@ struct SchemaPosition<'a> {
     is_root: bool,
     /// Whether the schema is below `apiVersion`, `kind` or `metadata` of an object.
     in_metadata: bool,
-    /// The reason why a default is not allowed here, if it is not.
+    /// `None` if a default is allowed here. Otherwise the end of the error message "must not be set …".
     no_default: Option<&'a str>,
 }
 
@@ -242,7 +242,8 @@ fn check_map_items(schema: &Value, keys: &[Value], items: Option<&Value>, at: &P
     }
 }
 
-/// Checks the texts of validation rules. Their expressions are checked in [`crate::rules::custom::validations`].
+/// Checks the fields of the rules in `x-kubernetes-validations`, such as `message` and `fieldPath`. Their CEL
+/// expressions are compiled in [`crate::rules::custom::validations`].
 fn check_rule_texts(schema: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     const REASONS: [&str; 4] =
         ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];

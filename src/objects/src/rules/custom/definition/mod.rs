@@ -239,6 +239,7 @@ fn check_versions(definition: &Value, at: &Path, errors: &mut Vec<FieldError>) {
 }
 
 /// Checks a schema and returns it parsed. Returns `None` if it has a keyword that structural schemas do not support.
+/// `has_status` says whether a version with this schema has the status subresource.
 fn check_schema(schema: &Value, has_status: bool, at: &Path, errors: &mut Vec<FieldError>) -> Option<Structural> {
     let known = errors.len();
     if has_status {
@@ -269,7 +270,8 @@ fn check_schema(schema: &Value, has_status: bool, at: &Path, errors: &mut Vec<Fi
         validations::check_schema(&parsed, at, errors);
     }
 
-    // The CEL rules run on the defaults only now that their cost is known to be limited.
+    // Run the CEL rules on the defaults last, after the check above has shown that their estimated cost is within the
+    // limits.
     if errors.len() == known {
         defaults::check_rules(&parsed, at, errors);
     }

@@ -1,5 +1,7 @@
-//! Checks the parts of a CustomResourceDefinition's version other than its schema: deprecation, subresources, printer
+//! Checks one item of `spec.versions` in a CustomResourceDefinition: its deprecation warning, subresources, printer
 //! columns and selectable fields.
+//!
+//! The item's schema is checked elsewhere, except for the limits that the status subresource puts on the schema's root.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
@@ -27,7 +29,8 @@ pub(super) fn check_deprecation(version: &Value, at: &Path, errors: &mut Vec<Fie
     if warning.is_empty() {
         refuse("must not be an empty string");
     }
-    // Refuse all whitespace except the ASCII space, because Go does not consider it printable.
+    // Refuse control characters and all whitespace except the ASCII space, as Kubernetes does: Go does not consider
+    // these characters printable.
     if let Some((index, _)) = warning.char_indices().find(|(_, c)| c.is_control() || (c.is_whitespace() && *c != ' ')) {
         let detail =
             format!("must only contain printable UTF-8 characters; non-printable character found at index {index}");
@@ -112,7 +115,8 @@ pub(super) fn check_subresources(version: &Value, at: &Path, errors: &mut Vec<Fi
     }
 }
 
-/// Adds an error and returns false if `path` does not begin with a dot, as a simple JSON path does.
+/// Returns whether `path` begins with a dot, and adds an error if it does not. The dot is all that this check requires
+/// of what the message calls a "simple json path", such as `.spec.replicas`.
 fn check_simple_path(path: &str, at: &Path, errors: &mut Vec<FieldError>) -> bool {
     let is_valid = path.starts_with('.');
     if !is_valid {

@@ -170,7 +170,8 @@ fn check_envelope(schema: &Value, level: Level, at: &Path, errors: &mut Vec<Fiel
     }
 }
 
-/// Whether `anyOf` only repeats what `x-kubernetes-int-or-string` says, as in older definitions.
+/// Whether the schema's `anyOf` is exactly `[{type: integer}, {type: string}]`. That repeats what
+/// `x-kubernetes-int-or-string` says, and is the only place where a restriction may have a `type`.
 fn is_integer_or_string(schema: &Value) -> bool {
     let is = |alternative: &Value, ty: &str| {
         alternative.as_object().is_some_and(|map| map.len() == 1) && type_of(alternative) == ty
@@ -251,8 +252,10 @@ fn check_restriction(schema: &Value, known: bool, at: &Path, errors: &mut Vec<Fi
     }
 }
 
-/// Checks that every field that a restriction of `restricted` mentions is also declared outside of restrictions, in
-/// `schema`.
+/// Checks that every field that a restriction of `restricted` mentions is also declared in `schema`.
+///
+/// `schema` describes the same value outside of all restrictions. `restricted` is `schema` itself or one of its
+/// restrictions.
 fn check_fields_of_restrictions(
     restricted: &Value,
     schema: &Value,

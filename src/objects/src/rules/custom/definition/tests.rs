@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// A valid definition with one version. `spec` is the schema of the field with that name.
+/// Returns a CustomResourceDefinition with one version, whose objects have a field `spec` with the given schema.
 fn definition(spec: &Value) -> Value {
     json!({
         "metadata": {"name": "databases.example.com"},
@@ -33,7 +33,8 @@ fn plain() -> Value {
     definition(&json!({"type": "object", "properties": {"size": {"type": "integer"}, "name": {"type": "string"}}}))
 }
 
-/// Returns `definition` with other values at JSON pointers. A null value removes the field.
+/// Returns `definition` with other values at JSON pointers. A null value removes the field, and a pointer into a list
+/// appends the value.
 fn changed(mut definition: Value, changes: &[(&str, Value)]) -> Value {
     for (pointer, value) in changes {
         let (parent, key) = pointer.rsplit_once('/').expect("a pointer");

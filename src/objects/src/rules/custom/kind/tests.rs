@@ -95,7 +95,8 @@ fn built_in_kinds_cannot_be_defined() {
     assert!(!is_established(&definition));
 }
 
-/// The types name the fields, how lists merge, and the metadata that every object has.
+/// The types that are derived from the schema have its fields, the merge keys of its lists, and the metadata that every
+/// object has.
 #[test]
 fn types_have_the_topology_of_the_schema() {
     let kinds = kinds(&definition());
@@ -111,7 +112,8 @@ fn types_have_the_topology_of_the_schema() {
     assert!(list.path("items.spec.engine").is_some());
 }
 
-/// Metadata is typed, unknown fields are dropped with a warning, and a wrong type elsewhere is left to validation.
+/// Decoding refuses a wrong type in the metadata, and leaves a wrong type elsewhere to validation. It drops unknown
+/// fields with a warning.
 #[test]
 fn objects_are_decoded() {
     let kinds = kinds(&definition());

@@ -17,8 +17,8 @@ pub(super) struct Compiled {
     pub(super) condition: Node,
     /// Whether the condition refers to `oldSelf`, which makes the rule a transition rule.
     pub(super) uses_old_self: bool,
-    /// The expression that makes the message, if any. An invalid one is reported when the definition is written, and
-    /// ignored later.
+    /// The rule's `messageExpression`, if it has one. An invalid one is reported when the CustomResourceDefinition is
+    /// written, and ignored when objects are validated.
     pub(super) message: Option<Result<Node, String>>,
 }
 

@@ -83,7 +83,7 @@ fn fields(schema: &Structural, is_resource: bool) -> (Shape, u64) {
     (Shape::object(fields), bytes_min)
 }
 
-/// Whether a schema itself declares `apiVersion`, `kind` and `metadata`.
+/// Whether a schema itself declares `apiVersion`, `kind`, `metadata.name` and `metadata.generateName` as strings.
 fn declares_metadata(schema: &Structural) -> bool {
     let is_text = |schema: &Structural, name: &str| {
         schema.properties.get(name).is_some_and(|property| property.ty == Some(JsonType::String))

@@ -31,8 +31,8 @@ pub fn check_schema(schema: &Structural, at: &Path, errors: &mut Vec<FieldError>
 
     let report = Report::new(errors);
     if report.is_full() {
-        // There is no room for more errors, so the rules are not checked. Say that there may be more errors, so that
-        // the rules do not count as valid.
+        // The response has no room for more errors, so the rules are not checked. Add the error that says that there
+        // may be more, so that the client does not conclude that the rules are valid.
         errors.push(and_more());
         return;
     }
@@ -56,7 +56,8 @@ struct Scope {
     declared: Option<Arc<Declared>>,
     /// How many values with this schema one object can have. `None` if an enclosing list or map has no limit.
     count: Option<u64>,
-    /// The outermost enclosing list whose items cannot be matched with their old values.
+    /// The outermost enclosing list whose items cannot be matched with their old values, because its
+    /// `x-kubernetes-list-type` is not `map`. Rules below such a list cannot use `oldSelf`.
     uncorrelated: Option<Path>,
 }
 
@@ -199,7 +200,7 @@ fn too_expensive(name: &str, cost: u64, limit: u64) -> String {
 fn invalid(at: &Path, rule: &Rule, detail: &str) -> FieldError {
     let text = |text: &str| {
         let quoted = shown(&text.into());
-        // Go escapes these for HTML.
+        // Escape `<`, `>` and `&` as Go's JSON encoder does.
         quoted.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
     };
 

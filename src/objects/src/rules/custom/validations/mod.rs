@@ -1,8 +1,8 @@
-//! Validation rules of custom resources: `x-kubernetes-validations`, expressions in [CEL](crate::rules::cel) over `self` and
-//! `oldSelf`.
+//! Validation rules of custom resources: `x-kubernetes-validations`, expressions in [CEL](crate::rules::cel) over
+//! `self` and `oldSelf`.
 //!
-//! [`declare`] gives the variables their type, [`definition`] refuses definitions with invalid or too expensive rules,
-//! and [`validation`] runs them.
+//! [`declare`] derives the type of these two variables from the schema. [`definition`] refuses a
+//! CustomResourceDefinition whose rules are invalid or too expensive. [`validation`] runs the rules on objects.
 
 mod compile;
 mod declare;

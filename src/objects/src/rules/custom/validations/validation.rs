@@ -94,13 +94,13 @@ impl Rules {
         self.pattern_bytes as u64 / 8
     }
 
-    /// Checks an object. On updates `old` is the stored object: transition rules compare with it, and a value that did
-    /// not change does not fail.
+    /// Checks an object. On updates `old` is the stored object. Transition rules compare with it, and the failures of
+    /// other rules are ratcheted.
     pub fn check(&self, new: &Value, old: Option<&Value>, at: &Path, errors: &mut Vec<FieldError>) {
         self.check_within(OBJECT_LIMIT, new, old, at, errors);
     }
 
-    /// Checks an object with a different cost limit, and returns what is left of it.
+    /// Checks an object like `check`, but with the cost limit `limit`. Returns how much of the limit is left.
     pub(crate) fn check_within(
         &self,
         limit: u64,
@@ -230,7 +230,8 @@ impl<'a> Correlated<'a> {
     }
 }
 
-/// The values by which ratcheting decides: the errors of a value are ignored if it has not changed.
+/// The pairs of new and old values that decide whether a failure is ratcheted. It is if `current` is unchanged, or if
+/// there is no `current` and `nearest` is unchanged.
 #[derive(Clone, Copy)]
 struct Ratchet<'c> {
     /// The value itself, if it has an old value.
@@ -453,7 +454,8 @@ impl RuleRun<'_> {
         self.report(error(&rule.rule.reason, &path, new, &detail))
     }
 
-    /// Evaluates the expression for the message. Returns `None` if it fails, or if the message cannot be shown.
+    /// Evaluates a `messageExpression`. Returns `None` if it fails, or if the message is empty, too long or has a line
+    /// break. Returns an error only if a cost limit is exceeded.
     fn message<'a>(
         &mut self,
         mut evaluation: Evaluation<'a>,
@@ -501,7 +503,7 @@ fn error(reason: &str, path: &Path, value: &Value, detail: &str) -> FieldError {
     }
 }
 
-/// The old items of a list by their keys.
+/// The old items of a list, by their values of the fields in `x-kubernetes-list-map-keys`.
 struct OldItems<'a> {
     keys: &'a [Text],
     items: BTreeMap<String, &'a Value>,

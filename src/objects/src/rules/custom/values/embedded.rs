@@ -1,4 +1,5 @@
-//! Checks objects within objects (`x-kubernetes-embedded-resource`): they need a type and valid metadata.
+//! Checks the Kubernetes objects that are embedded in a custom object (`x-kubernetes-embedded-resource`): they need an
+//! `apiVersion` and a `kind`, and their metadata must be valid.
 
 use quilt_values::document::DecodeError;
 use quilt_values::field_error::{FieldError, FieldErrorReason, Path};

@@ -42,7 +42,7 @@ const STRINGS: &[(&str, Check)] = &[
     ("uuid5", |text| is_uuid(text, Some('5'))),
 ];
 
-/// Returns the format if it applies to these types, or else an empty string.
+/// Returns `format` if it is checked for a value with one of `types`. Returns an empty string if it is ignored.
 pub(super) fn effective<'a>(format: &'a str, types: &[JsonType]) -> &'a str {
     let counts = match types {
         [JsonType::Integer] => matches!(format, "int32" | "int64"),
@@ -67,7 +67,7 @@ fn string_check(format: &str) -> Option<Check> {
     STRINGS.iter().find(|(known, _)| *known == name).map(|(_, check)| *check)
 }
 
-/// Whether `number` is in the range of `ty` with the effective `format`.
+/// Whether `number` is in the range of `ty` and `format`, which is a result of `effective`.
 pub(super) fn holds(ty: JsonType, format: &str, number: &Number) -> bool {
     let value = Decimal::new(number);
     let is_between = |low: i64, high: i64| {

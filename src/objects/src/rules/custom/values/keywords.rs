@@ -12,13 +12,16 @@ use super::unchanged::{OldItems, has_same_content, is_unchanged};
 use super::{Errors, format, general, shown, whole};
 use crate::kinds::crd::structural::{Additional, Bound, JsonType, Limits, Structural};
 
-/// Maximum number of steps of one check. A step takes up to half a microsecond, so a check takes a few seconds at most.
-/// An object of 1.5 MiB that matches simple patterns needs two million.
+/// Maximum number of steps of one check. A *step* is a unit of work, such as visiting one value.
+///
+/// A step takes up to half a microsecond, so a check takes a few seconds at most. An object of 1.5 MiB that matches
+/// simple patterns needs two million steps.
 const STEPS_MAX: usize = 5_000_000;
 /// The largest integer up to which each float stands for a single integer.
 const FLOAT_INTEGER_MAX: i64 = (1 << 53) - 1;
 
-/// Checks `new`, which is at `at`. Messages name fields relative to it.
+/// Checks `new`, whose path is `at`. The field of each error includes `at`, but the text of its message names the field
+/// relative to `at`.
 pub(super) fn check(
     budget: &mut Budget,
     schema: &Structural,
@@ -62,7 +65,8 @@ impl Budget {
 #[derive(Default)]
 struct CheckResult {
     errors: Errors,
-    /// How much of the schema matched. If no alternative matches, the errors of the closest one are reported.
+    /// A score for how much of the schema matched. If no alternative of `anyOf` or `oneOf` is valid, the errors of the
+    /// one with the highest score are reported.
     matches: usize,
     /// The value is known to differ from the old one.
     is_changed: bool,
@@ -219,7 +223,7 @@ impl KeywordCheck<'_> {
     fn text(&mut self, limits: &Limits, format: &str, text: &str, found: &mut CheckResult) {
         found.matches += 1;
 
-        // As in Kubernetes, only the first problem is reported.
+        // As in Kubernetes, report only the first violation among `maxLength`, `minLength` and `pattern`.
         let length = || text.chars().count() as u64;
         let value = || shown(&Value::String(text.to_owned()));
         self.budget.spend(text.len() / 64);
@@ -357,8 +361,8 @@ impl KeywordCheck<'_> {
                 (None, Additional::None | Additional::Any) => continue,
             };
 
-            // `apiVersion` and `kind` are always checked: they change with the requested version, not only when a user
-            // changes them.
+            // Check `apiVersion` and `kind` even if they seem unchanged. The old object has been converted to the
+            // requested version, which hides changes of these two fields.
             let old = if is_root && matches!(key.as_str(), "apiVersion" | "kind") { None } else { old };
             let old = old.and_then(|old| old.get(key));
             let result = self.within(&step, |check| check.value(member, value, old));
@@ -371,7 +375,7 @@ impl KeywordCheck<'_> {
         }
     }
 
-    /// Runs `check` with `step` appended to the name.
+    /// Runs `check` with the path segment `step`, such as `.spec` or `[0]`, appended to `self.name`.
     fn within<T>(&mut self, step: &str, check: impl FnOnce(&mut Self) -> T) -> T {
         self.budget.spend(step.len() / 64);
         let length = self.name.len();

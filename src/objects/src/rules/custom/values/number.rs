@@ -114,7 +114,8 @@ pub(super) fn shown(number: &Number) -> String {
     if number.is_i64() { number.to_string() } else { shown_as_float(number) }
 }
 
-/// Formats a limit as messages show it, which depends on the `value` that exceeds it.
+/// Formats a limit, such as `maximum`, for the message about the `value` that violates it. The limit is formatted as a
+/// float unless both are integers.
 pub(super) fn shown_limit(limit: &Number, value: &Number) -> String {
     if value.is_i64() { shown(limit) } else { shown_as_float(limit) }
 }

@@ -13,7 +13,8 @@ use regex::{Error, Regex, RegexBuilder};
 use crate::rules::alphabet::Alphabet;
 use crate::rules::go_regex;
 
-/// The sizes that are tried for a compiled pattern, in bytes. The time to match one character grows with the size.
+/// The size limits in bytes with which compiling a pattern is tried, in this order. The first that suffices counts as
+/// the pattern's size. The time to match one character grows with that size.
 const SIZES: [usize; 5] = [2 << 10, 16 << 10, 128 << 10, 1 << 20, 4 << 20];
 /// Maximum size of the cache, in bytes.
 const CACHE_BYTES_MAX: u64 = 16 << 20;

@@ -250,7 +250,7 @@ fn unique_items() {
     }
 }
 
-/// Embedded resources need a type and valid metadata, but no name.
+/// Embedded resources need an `apiVersion`, a `kind` and valid metadata, but no name.
 #[test]
 fn embedded_resources() {
     let schema =
@@ -322,7 +322,7 @@ fn unchanged_parts() {
         (json!({"size": 9, "must": 1}), json!({"size": 9, "must": 2}), vec![]),
         (json!({"size": 9, "must": 1}), json!({"size": 8, "must": 1}), vec!["spec.size"]),
         (json!({"must": 1}), json!({"size": 9, "must": 1}), vec!["spec.size"]),
-        // Items with keys are found at any position.
+        // In a list of the type `map`, an item is compared with the old item that has the same keys, at any position.
         (
             json!({"must": 1, "map": [big("a"), big("b")]}),
             json!({"must": 1, "map": [big("c"), big("b"), big("a")]}),

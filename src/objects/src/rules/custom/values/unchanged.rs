@@ -1,5 +1,7 @@
-//! Finds the parts of a custom object that an update has not changed, so that their errors can be ignored. The items of
-//! a list with keys are matched with the old items by these keys.
+//! Finds the parts of a custom object that an update has not changed, so that their errors can be ignored.
+//!
+//! A *list with keys* has `x-kubernetes-list-type: map`. Its items are matched with the old items by the fields that
+//! `x-kubernetes-list-map-keys` names.
 
 use std::collections::HashMap;
 
@@ -46,7 +48,7 @@ fn key(keys: &[Text], item: &Value) -> Option<String> {
     Some(text)
 }
 
-/// Whether `new` equals `old`. The order of lists with keys does not matter.
+/// Whether `new` equals `old`. The order of lists with keys does not matter. Returns false if `budget` runs out.
 pub(super) fn is_unchanged(schema: Option<&Structural>, new: &Value, old: &Value, budget: &mut Budget) -> bool {
     if !budget.spend(1) {
         return false;
@@ -73,7 +75,7 @@ pub(super) fn is_unchanged(schema: Option<&Structural>, new: &Value, old: &Value
     }
 }
 
-/// Whether two objects differ only in their metadata.
+/// Whether two objects are equal apart from their metadata.
 pub(super) fn has_same_content(new: &Value, old: &Value) -> bool {
     let content = |map: &'_ Map<String, Value>| map.iter().filter(|(key, _)| *key != "metadata").count();
     match (new, old) {

@@ -1,4 +1,5 @@
-//! Checks that the items of sets, and the keys of the items of lists with keys, are unique in a custom object.
+//! Checks that the lists of a custom object have no duplicates: no equal items if their `x-kubernetes-list-type` is
+//! `set`, and no items with the same keys if it is `map`.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

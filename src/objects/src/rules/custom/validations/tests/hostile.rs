@@ -19,7 +19,7 @@ use crate::rules::custom::validations::declare::declare;
 use crate::rules::custom::validations::validation::OBJECT_LIMIT;
 use crate::rules::custom::validations::{Rules, check_schema};
 
-/// The limit in these tests. Steps and memory are proportional to it.
+/// The cost limit of one expression in these tests. It is lower than the real one, so that the tests take fewer steps.
 const LIMIT: u64 = EXPRESSION_LIMIT / 100;
 
 /// The resources that an evaluation used.
@@ -98,7 +98,8 @@ fn hostile() -> Vec<(String, Value)> {
 fn every_expression_ends_within_its_budget() {
     for (rule, value) in hostile() {
         let spent = spend(&rule, &value);
-        // Only a failed evaluation may exceed the limit: an operation is charged before it runs.
+        // The cost of a failed evaluation may exceed the limit, because it includes the charge for the operation that
+        // was refused.
         assert!(spent.failure.is_some() || spent.cost <= LIMIT, "{rule}: {spent:?}");
         assert!(spent.steps <= 20 * LIMIT, "{rule}: {spent:?}");
         let is_small = spent.bytes <= 8 << 20 || spent.failure == Some(Failure::Limit);
@@ -279,7 +280,7 @@ fn definitions_with_expensive_rules_are_refused() {
 }
 
 proptest::proptest! {
-    /// No text causes a panic, whichever step refuses it.
+    /// No sequence of CEL fragments causes a panic when it is compiled, estimated or evaluated as a rule.
     #[test]
     fn no_expression_panics(parts in proptest::collection::vec(proptest::sample::select(PARTS), 0..24)) {
         let rule = parts.concat();

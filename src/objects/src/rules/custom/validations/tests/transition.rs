@@ -9,7 +9,7 @@ fn item(rule: &Value) -> Value {
     object(&json!({"name": {"type": "string"}, "size": {"type": "integer"}}), &json!([rule]))
 }
 
-/// A list of objects, with a rule on its items.
+/// Returns a schema with the field `list`, whose `x-kubernetes-list-type` is `kind` and whose items have `rule`.
 fn list(kind: &Value, rule: &Value) -> Value {
     let mut list = json!({"type": "array", "items": item(rule), "x-kubernetes-list-type": kind});
     if kind == "map" {
@@ -56,8 +56,8 @@ fn unchanged_values_are_accepted() {
         json!({"list": items.collect::<Vec<_>>()})
     };
 
-    // In a list with keys, each unchanged item is accepted. In any other list, items are accepted only if the whole
-    // list is unchanged.
+    // In a list of the type `map`, each unchanged item is accepted. In any other list, invalid items are accepted only
+    // if the whole list is unchanged.
     for (kind, errors) in [("map", vec![1]), ("atomic", vec![0, 1])] {
         let schema = list(&json!(kind), &small);
         let expected: Vec<String> =
