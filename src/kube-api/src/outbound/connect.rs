@@ -11,8 +11,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::header::{CONNECTION, UPGRADE};
 use http::{Request, Response, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use quilt_streams::spdy;
@@ -34,8 +34,8 @@ use crate::outbound::Outbound;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a route may take before the next one is tried as well.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// The longest part of an agent's refusal that is passed on.
-const REFUSAL_BYTES_MAX: usize = 1 << 10;
+/// The longest part of a server's error message that is passed on.
+const MESSAGE_BYTES_MAX: usize = 1 << 10;
 
 pub(super) type Sender = http1::SendRequest<Full<Bytes>>;
 
@@ -136,9 +136,8 @@ async fn forward(outbound: &Outbound, node: &KubeletEndpoint, pod: &str, port: u
 
     let status = answer.status();
     if status != StatusCode::SWITCHING_PROTOCOLS {
-        let text = Limited::new(answer.into_body(), REFUSAL_BYTES_MAX).collect().await;
-        let text = text.map(|text| text.to_bytes()).unwrap_or_default();
-        return Err(node.explain(status, &String::from_utf8_lossy(&text)));
+        let message = read_message(answer.into_body()).await;
+        return Err(node.explain(status, &message));
     }
 
     let connection = hyper::upgrade::on(answer).await.map_err(|error| error.to_string())?;
@@ -179,6 +178,21 @@ pub(super) async fn send_first(
 
     let response = response.await.map_err(|error| cause(&error))?;
     Ok((response, sender))
+}
+
+/// Reads the body of an error response, and cuts it at [`MESSAGE_BYTES_MAX`]. If the body breaks off, returns the part
+/// that has arrived.
+pub(super) async fn read_message(mut body: impl Body<Data = Bytes> + Unpin) -> String {
+    let mut message = Vec::new();
+    while message.len() < MESSAGE_BYTES_MAX {
+        let Some(Ok(frame)) = body.frame().await else { break };
+        if let Some(data) = frame.data_ref() {
+            message.extend_from_slice(data);
+        }
+    }
+
+    message.truncate(MESSAGE_BYTES_MAX);
+    String::from_utf8_lossy(&message).into_owned()
 }
 
 /// Returns the text of the cause of an error. hyper's own errors say only "connection error" or "operation was
@@ -222,5 +236,12 @@ mod tests {
         let sent = send_first(Box::new(stream), Request::new(Full::default())).await;
 
         assert_eq!(sent.err().as_deref(), Some("port 81: connection refused"));
+    }
+
+    #[tokio::test]
+    async fn a_long_error_message_is_cut() {
+        let body = Full::new(Bytes::from("x".repeat(3 * MESSAGE_BYTES_MAX)));
+
+        assert_eq!(read_message(body).await, "x".repeat(MESSAGE_BYTES_MAX));
     }
 }

@@ -9,14 +9,12 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 
 use super::target::Target;
+use crate::outbound::connect::read_message;
 use crate::outbound::{Delivery, Destination, Outbound, Tls};
 
 /// A response may have this many bytes, plus [`GROWTH`] times the length of the request.
 const ANSWER_BYTES: usize = 64 << 10;
 const GROWTH: usize = 4;
-
-/// The longest part of an error message that is passed on.
-const MESSAGE_BYTES: usize = 1 << 10;
 
 pub(super) enum Answer {
     Body(Vec<u8>),
@@ -50,9 +48,8 @@ pub(super) async fn post(outbound: &Outbound, cluster: &str, target: &Target, bo
         return Ok(Answer::Body(body.to_bytes().to_vec()));
     }
 
-    let message = Limited::new(response.into_body(), MESSAGE_BYTES).collect().await;
-    let message = message.map(|message| message.to_bytes()).unwrap_or_default();
-    let why = refusal(status, &String::from_utf8_lossy(&message));
+    let message = read_message(response.into_body()).await;
+    let why = refusal(status, &message);
     let is_busy = status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error();
     match retry_after {
         Some(wait) if is_busy => Ok(Answer::Later { wait, why }),
