@@ -65,7 +65,7 @@ impl Hang {
 
         shim.hang_calls(calls)?;
         let since = match calls {
-            Calls::Flushes => match fill_memtables(cluster, rng, id).await {
+            Calls::Flushes => match fill_memtables(cluster, rng, id, hung_before).await {
                 Ok(stalled) => stalled,
                 Err(error) => {
                     shim.heal()?;
@@ -108,8 +108,8 @@ impl Hang {
 }
 
 /// Writes through another replica until replica `id` stops applying entries. Returns the start time of the first write
-/// that replica `id` did not apply.
-async fn fill_memtables(cluster: &Cluster, rng: &mut Rng, id: u16) -> Result<Instant> {
+/// that replica `id` did not apply. `hung_before` is the number of calls that hung in earlier faults.
+async fn fill_memtables(cluster: &Cluster, rng: &mut Rng, id: u16, hung_before: u64) -> Result<Instant> {
     let reader = cluster.admin(id)?;
     let writer = cluster.admin(*cluster.others(id).first().context("there is no other replica")?)?;
     let name = format!("filling-{}", rng.draw());
@@ -128,7 +128,7 @@ async fn fill_memtables(cluster: &Cluster, rng: &mut Rng, id: u16) -> Result<Ins
             Ok(reply) => reply?.status.is_success(),
             Err(_no_answer) => false,
         };
-        if !is_applied && cluster.shim(id)?.count_hung_calls()? > 0 {
+        if !is_applied && cluster.shim(id)?.count_hung_calls()? > hung_before {
             return Ok(begun);
         }
     }
