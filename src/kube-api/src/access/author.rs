@@ -54,7 +54,8 @@ impl<'a> Author<'a> {
 /// Returns the author to store for a request.
 #[must_use]
 pub fn of_request(user: String, headers: &HeaderMap) -> String {
-    // Only visible ASCII is read as text.
+    // `to_str` rejects a value with a control character such as `SEPARATOR`, so a header cannot add a part to the
+    // author.
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let product = header(USER_AGENT.as_str()).and_then(|agent| agent.split(['/', ' ']).next());
     let product = product.map(|product| if product == "Mozilla" { "browser" } else { product });

@@ -30,7 +30,7 @@ pub const NODE_USER: &str = "system:node:";
 
 /// The prefix of the names of the control plane's own users and groups.
 pub(crate) const OWN_PREFIX: &str = "quilt:";
-/// The attribute of a user that distinguishes its credentials.
+/// The key in `Identity::extra` for the id of the credential with which the user has authenticated.
 pub(crate) const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
 /// Returns the user name of a service account.
@@ -104,12 +104,12 @@ impl Scope {
 pub enum IdentityKind {
     /// An admin key (`qa_…`).
     Admin,
-    /// A tenant's API key or token.
+    /// A tenant token, or an API key with all rights of its tenant.
     Tenant,
     /// A service-account token.
     ServiceAccount,
-    /// Any other user, such as one with a client certificate, or with a token that another service has issued or
-    /// reviewed.
+    /// Any other user, such as one with a client certificate, with an API key that has limited rights, or with a token
+    /// that another service has issued or reviewed.
     User,
     /// The control plane itself, which may write reserved fields.
     ControlPlane,

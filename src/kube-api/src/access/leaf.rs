@@ -17,7 +17,7 @@ pub enum AcceptedLeaf {
     Any,
     /// The certificate of a node: a server certificate that one of `authorities` has issued to `user`. If `sha256` is
     /// set, the certificate must also have that digest. It may then be self-signed instead, with any names and dates,
-    /// as the certificates of agents are.
+    /// as the certificates of agents (quiltd's own node daemons) are.
     ///
     /// For a kubelet, a matching digest is never enough: one of `authorities` must have issued the certificate too.
     /// The reason is that tenants write the Nodes of their clusters. A tenant could enter the digest of another

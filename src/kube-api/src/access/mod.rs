@@ -245,8 +245,9 @@ pub(crate) fn authorize(
         return Err(Problem::no_such_path());
     }
 
-    // External login services do not know that a tenant is disabled, so that is checked here. Their users are
-    // recognized by having no guards, except the guard of a token for the web console.
+    // External login services do not know that a tenant is disabled, so that is checked here. The users of these
+    // services are recognized by their guards: they have none, or only the guard on the record of their login token for
+    // the web console.
     if identity.guards.iter().all(authn::console_token::is_guard) {
         let tenant = active_tenant(view, &cluster.tenant_id)?.ok_or_else(Problem::unauthorized)?;
         identity.guards.push(tenant.unchanged);

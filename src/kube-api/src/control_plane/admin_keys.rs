@@ -96,7 +96,8 @@ impl Roster {
             }
 
             // A permanent key may only be revoked while another permanent key remains. The record of the revoked key is
-            // not deleted, but marked as revoked.
+            // not deleted, but marked as revoked: the key may be the initial admin key, which a replica stores again if
+            // it finds no record of it.
             let remaining = all.into_iter().find(|other| other.record.kind == KeyKind::Admin);
             compares.push(remaining.ok_or(RosterError::LastAdminKey)?.unchanged);
             let revoked = KeyRecord { kind: KeyKind::Revoked, ..record };

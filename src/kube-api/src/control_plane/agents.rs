@@ -1,4 +1,5 @@
-//! [`agents_without`]: finds the agents that do not have the current CA of the control plane yet.
+//! [`agents_without`]: finds the agents (quiltd's own node daemons) that do not have the current CA of the control
+//! plane yet.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -18,11 +19,11 @@ const NAMED_MAX: usize = 100;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AgentsWithout {
-    /// All agents.
+    /// The number of all agents.
     pub agents: usize,
-    /// Those without the current CA, and those of earlier releases, which do not report it.
+    /// The number of agents that lack the current CA, or whose release is too old to report which CA they have.
     pub without: usize,
-    /// The first hundred of them, as `CLUSTER/NODE`.
+    /// The first hundred of the agents that `without` counts, as `CLUSTER/NODE`.
     pub named: Vec<String>,
 }
 

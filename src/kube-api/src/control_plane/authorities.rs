@@ -140,7 +140,8 @@ impl Roster {
         .await
     }
 
-    /// Revokes all client certificates of a cluster. Returns false if the cluster has never issued any.
+    /// Revokes all client certificates of a cluster. Returns false if the cluster has no CA for client certificates, so
+    /// that there is nothing to revoke.
     ///
     /// # Errors
     /// See [`RosterError`]; [`RosterError::NoCluster`].

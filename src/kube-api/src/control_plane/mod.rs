@@ -154,7 +154,7 @@ impl Roster {
         parts.name.parse().ok()
     }
 
-    /// Adds a replica that joined without a token.
+    /// Adds a replica that joins without a token, because an operator has added it by its id and address.
     ///
     /// # Errors
     /// See [`RosterError`]; [`RosterError::NumberUsed`] when a removed replica had this id.

@@ -92,7 +92,7 @@ impl Roster {
         }
     }
 
-    /// Prepares the transaction that re-encrypts one batch of records. Its `answer` is the number of records that it
+    /// Prepares the transaction that re-encrypts one batch of records. Its result is the number of records that it
     /// writes, and the storage key of the last record that was looked at.
     fn plan_batch(
         &self,

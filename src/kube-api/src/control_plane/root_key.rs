@@ -26,9 +26,11 @@ pub struct RootKeyRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Export {
-    /// Only replicas have the key, so the operator still has to export it. This applies only while the control plane is
-    /// in `epoch`, a number that changes with each restore from a backup. A restore needs the key, so a changed epoch
-    /// shows that the operator already has a copy.
+    /// Only replicas have the key, so the operator still has to export it.
+    ///
+    /// The control plane has an *epoch*, a number that changes with each restore from a backup. The export is due only
+    /// while that number equals `epoch`: a restore needs the key, so a changed epoch shows that the operator already
+    /// has a copy.
     Due {
         epoch: u64,
     },

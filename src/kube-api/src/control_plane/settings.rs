@@ -27,8 +27,9 @@ impl Roster {
 
     /// Replaces the record of `resource` by the result of `change`, and returns that. After a conflict, `change` is
     /// called again.
-    /// If the record belongs to a feature that has to be enabled in this control plane, the caller must check that
-    /// first.
+    ///
+    /// If the record belongs to a feature that has to be enabled in this control plane, the caller must first check
+    /// that the feature is enabled.
     ///
     /// # Errors
     /// See [`RosterError`].

@@ -29,8 +29,8 @@ async fn standing(roster: &Roster, id: u64) -> Option<Standing> {
     entries.into_iter().find(|entry| entry.id == id).map(|entry| entry.standing)
 }
 
-/// When five replicas join at once with a token for two, exactly two succeed, each with its own id. A replica that
-/// repeats its request gets the same id again.
+/// When five replicas join at once with a token that has two uses, exactly two succeed, each with its own id. A replica
+/// that repeats its request gets the same id again.
 #[tokio::test]
 async fn a_token_has_a_limited_number_of_uses() {
     let roster = roster().await;
@@ -114,7 +114,7 @@ async fn tokens_are_listed_in_the_order_of_their_creation() {
     assert_eq!(Roster::tokens(&roster.replica.own_view()).expect("readable"), created);
 }
 
-/// The CAs are stored once and never replaced, and only the right root key decrypts them.
+/// `store_authorities` does not replace CAs that are already stored, and only the right root key decrypts them.
 #[tokio::test]
 async fn authorities_are_stored_encrypted() {
     let roster = roster().await;

@@ -71,7 +71,7 @@ impl Roster {
         Ok(NewToken { secret, info })
     }
 
-    /// Returns all valid tokens.
+    /// Returns all stored tokens, except those that are revoked because the key that created them was revoked.
     ///
     /// # Errors
     /// See [`RosterError`].

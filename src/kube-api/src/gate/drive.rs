@@ -44,7 +44,7 @@ where
 }
 
 /// Waits for a free worker and polls `work` once there. Returns the future with the result of the poll, or `None` if
-/// the request was abandoned or the poll did not finish.
+/// the client has left, the process is stopping, or the poll has panicked.
 async fn poll_on_worker<F>(
     allowance: &Arc<Allowance>,
     lane: Lane,
@@ -89,7 +89,8 @@ pub(super) async fn move_if_needed(allowance: &Allowance) {
     futures::pending!();
 }
 
-/// A guard that notifies the worker if the request is dropped while it waits for the worker's result.
+/// A guard that sets `has_client_left` if the request's task is dropped while it waits for a worker's result. The
+/// worker sees the flag at its next check of the allowance, and stops.
 struct DepartureGuard<'a>(Option<&'a Allowance>);
 
 impl Drop for DepartureGuard<'_> {

@@ -1,9 +1,10 @@
-//! [`Load`]: finds the *heavy* tenants, whose long work would occupy the threads that serve connections and so delay
-//! other tenants.
+//! [`Load`]: finds the *heavy* tenants, whose CPU-intensive requests would occupy the threads that serve connections
+//! and so delay other tenants.
 //!
 //! No route knows in advance what a request costs: a short patch of a large object takes long. So the replica measures
-//! the cost. While a tenant causes much long work and other tenants use the replica too, all of its requests run on
-//! worker threads.
+//! the cost. A tenant's *long work* is the CPU time of those polls of its requests' futures that take a millisecond or
+//! more. While a tenant causes much long work and other tenants use the replica too, all of its requests run on worker
+//! threads.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,8 +12,7 @@ use std::time::{Duration, Instant};
 
 /// The time after its last request during which a tenant counts as using the replica.
 const RECENTLY: Duration = Duration::from_secs(10);
-/// A tenant's *long work* is the CPU time of polls that take a millisecond or more. It fills a leaky bucket, which
-/// drains at the rate of one core divided by this number.
+/// Each tenant's long work fills a leaky bucket, which drains at the rate of one core divided by this number.
 const DRAIN_DIVISOR: u32 = 8;
 /// A tenant is heavy while its bucket needs longer than this to drain.
 const HEAVY: Duration = Duration::from_millis(100);

@@ -1,11 +1,12 @@
 //! [`Allowance`]: measures the memory and CPU time of one request, and decides whether the request may go on.
 //!
 //! A *step* is one poll of the request's future. Code that reads, parses or renders calls [`quilt_shares::allowance`]
-//! to *charge* the request, which ends up here. The request's memory is covered by a *claim*, which is an amount
-//! reserved in the memory pool that all tenants share. In that pool each tenant has a guaranteed *share*, and borrows
-//! anything more from the *common part*. A *holder* is the tenant or other party that a claim counts against. *Exempt*
-//! work, such as updating a shared cache, is not charged. A *worker* is a thread for long work, as opposed to the
-//! threads that serve connections.
+//! to *charge* the request. That call reaches `charge` in this file, which counts what the request has used and checks
+//! it against the limits. The request's memory is covered by a *claim*, which is an amount reserved in the memory pool
+//! that all tenants share. In that pool each tenant has a guaranteed *share*, and borrows anything more from the
+//! *common part*. A *holder* is the tenant or other party that a claim counts against. *Exempt* work, such as updating
+//! a shared cache, is not charged. A *worker* is a thread for long work, as opposed to the threads that serve
+//! connections.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ const FREE_BYTES: usize = 64 << 10;
 const STEP_BYTES: usize = 128 << 10;
 /// After this time on a thread, a request lets other work have the thread.
 const TIME_SLICE: Duration = Duration::from_millis(10);
-/// A request that has used more CPU time counts as long work.
+/// A request that has used more CPU time than this no longer runs on the workers that are kept for quick requests.
 const QUICK_CPU_MAX: Duration = Duration::from_millis(50);
 pub(super) const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -49,7 +50,7 @@ pub(super) enum Bounds {
     None,
 }
 
-/// How far a request has got with changing something.
+/// Whether a request has proposed a write to Raft, and whether that write has been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Effect {
     None,
@@ -70,8 +71,8 @@ pub(super) struct Usage {
     pub(super) memory: Claim,
     pub(super) entry: Entry,
     pub(super) bounds: Bounds,
-    /// Set for a watch or a long poll. It lasts for long, so its counts of memory and CPU time are reset after each
-    /// step.
+    /// Set for a watch or a long poll. Such a request stays open for a long time, so its counts of memory and CPU time
+    /// are reset after each step.
     pub(super) is_long_lived: bool,
     pub(super) effect: Effect,
     pub(super) output: Output,
@@ -318,9 +319,11 @@ impl Usage {
         Ok(())
     }
 
-    /// Sleeps for a moment and returns true if another tenant holds more memory than this one. The tenant that holds
-    /// the most does not wait, so its request is refused at once. That request then returns its memory, and the waiting
-    /// tenants get it.
+    /// Sleeps for a moment and returns true if another tenant holds more memory than this one.
+    ///
+    /// A request does not wait if it has `Bounds::Small`, has already waited for `MEMORY_WAIT_MAX`, or cannot sleep
+    /// without blocking a thread that serves connections. The tenant that holds the most does not wait either, so its
+    /// request is refused at once. That request then returns its memory, and the waiting tenants get it.
     fn wait_for_memory(&mut self, gate: &Gate) -> bool {
         let Some(step) = &mut self.step else { return false };
         let holder = self.memory.holder();

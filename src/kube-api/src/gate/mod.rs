@@ -54,7 +54,7 @@ use self::unread::UnreadChunks;
 use crate::http::connection::ClientConnection;
 use crate::http::problem::{Abandon, Problem};
 
-/// The memory of the replica for which the sizes in `pools` are given.
+/// The sizes in the module `pools` are given for a replica with this much memory, and are scaled for other replicas.
 const USUAL_MEMORY_MIB: usize = 2 << 10;
 /// The longest that a request waits for a pool.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -176,8 +176,9 @@ impl Gate {
             threads,
             requests: open(REQUESTS, REQUESTS.size.scale(host_mib.max(USUAL_MEMORY_MIB), USUAL_MEMORY_MIB)),
             bodies,
-            // This pool needs headroom, because some memory is not covered by claims: the controllers of each tenant
-            // load its large objects on their own threads, and a request can exceed its claim until its next check.
+            // This pool needs headroom, which means that it keeps a part unused while several tenants hold much of it.
+            // The reason is that some memory is not covered by claims: the controllers of each tenant load its large
+            // objects on their own threads, and a request can exceed its claim until its next check.
             memory: pools.open_with_headroom(PoolSpec { size: scale(MEMORY.size), ..MEMORY }),
             responses: open(RESPONSES, scale(RESPONSES.size)),
             workers: open(WORKERS, workers),
@@ -231,7 +232,7 @@ impl Gate {
         self.memory.measure().used + self.responses.measure().used < self.memory.spec().size.share
     }
 
-    /// Whether another tenant has recently used this replica.
+    /// Whether a tenant other than `tenant` has recently used this replica.
     pub(crate) fn is_shared(&self, tenant: &Holder) -> bool {
         self.load.lock().is_shared(tenant.name(), Instant::now())
     }
@@ -290,7 +291,7 @@ fn notice_disabling(allowance: &Allowance, is_disabled: impl Fn(&str) -> bool) -
         if !allowance.stop_if(&is_disabled) {
             return Poll::Pending;
         }
-        // The code is 403, because an agent of release 0.4.0 would take a 401 to mean that its node was removed.
+        // The code is 403, because a node's agent from quiltd 0.4.0 would take a 401 to mean that its node was removed.
         Poll::Ready(Status::new(Reason::Forbidden, "the tenant was disabled while the request was served").into())
     })
 }
@@ -340,8 +341,10 @@ pub fn mark_long_lived() {
     }
 }
 
-/// Notes that the current request may take effect without a transaction of its own. If the request exceeds its
-/// allowance later, the error then does not tell the client that nothing has happened.
+/// Notes that the current request may take effect without a transaction of its own, for example because it is forwarded
+/// to another server.
+///
+/// If the request exceeds its allowance later, the error then does not tell the client that nothing has happened.
 pub fn note_effect() {
     if let Some(allowance) = Allowance::current() {
         allowance.usage.lock().effect = Effect::Applied;
@@ -371,7 +374,8 @@ pub(crate) fn limit_body(bytes_max: usize) -> usize {
     if is_small { bytes_max.min(SMALL_BODY_BYTES) } else { bytes_max }
 }
 
-/// Whether the tenant of the current request has so few unread responses that the request may produce more.
+/// Whether the tenant of the current request has *room*: so few bytes of its responses wait for their clients to read
+/// them that the request may produce more.
 pub(crate) fn has_room() -> bool {
     Allowance::current().is_none_or(|allowance| response::has_room(&allowance))
 }

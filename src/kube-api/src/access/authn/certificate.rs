@@ -32,8 +32,8 @@ pub struct ClientCertificate {
     issuer: Issuer,
     /// The period of validity, in Unix seconds.
     valid: std::ops::RangeInclusive<i64>,
-    /// Set if a short-lived credential has approved this certificate. The certificate then expires and is revoked with
-    /// that credential.
+    /// Set if the signing request of this certificate was approved with a short-lived credential. The certificate then
+    /// expires and is revoked with that credential.
     bound: Option<Arc<Bound>>,
     /// The certificate of the authority that has signed this certificate, once the signature is verified. Later
     /// requests then need not verify the signature again.
@@ -49,8 +49,8 @@ enum Issuer {
 }
 
 impl ClientCertificate {
-    /// Reads the first certificate of `chain` as a user of the built-in cluster. Returns `None` unless `authorities`
-    /// accept it now.
+    /// Reads the first certificate of `chain` as a user of the built-in cluster, `default`. Returns `None` unless
+    /// `authorities` accept it now.
     #[must_use]
     pub fn verify(authorities: &dyn ClientCertVerifier, chain: &[CertificateDer<'static>]) -> Option<Self> {
         let (der, intermediates) = chain.split_first()?;

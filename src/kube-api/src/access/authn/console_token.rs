@@ -21,7 +21,8 @@ use crate::store::{TENANT_RANGE_GROUP, put_expiring_record, read_oldest_first, t
 
 pub(super) const CONSOLE_TOKENS: &str = "consoletokens";
 const TTL_SECS: u64 = 8 * 3_600;
-/// The most tokens of one parent. A login beyond this number deletes the parent's oldest token.
+/// The most tokens of one parent. A login beyond this number deletes the parent's oldest token. All logins of one OIDC
+/// user count as one parent.
 const TOKENS_PER_PARENT_MAX: usize = 64;
 /// The most tokens of one group. A login beyond this number deletes the group's oldest token.
 const TOKENS_PER_GROUP_MAX: usize = 1_024;
@@ -118,7 +119,10 @@ pub(crate) fn record_key(text: &str) -> Option<Key> {
     tenant_range(CONSOLE_TOKENS, group, Digest::from_plain(text).as_str())
 }
 
-/// Whether a precondition of an identity's writes is about the record of a console token.
+/// Whether `guard` is about the record of a console token.
+///
+/// A *guard* is a precondition that authentication adds to each write of a request: a record on which the credential
+/// depends has not changed. So a request has such a guard on a token's record only if it was sent with that token.
 pub(crate) fn is_guard(guard: &Compare) -> bool {
     guard.key.starts_with(ALL.bytes())
 }
@@ -193,7 +197,8 @@ pub(crate) fn plan(
     Ok((ops, text, expires_at))
 }
 
-/// Returns the deletions of OIDC tokens whose configuration is not among the `current` ones.
+/// Returns the deletions of the tokens of OIDC users whose issuer's settings have changed or were removed, at most
+/// `DELETIONS_MAX`. `current` has the digests of the settings of all issuers that allow logins to the console.
 pub(crate) fn delete_outdated(view: &View, current: &[String]) -> Result<Vec<Op>, ReadError> {
     let mut all = list(view, &ALL)?;
     all.retain(|(_, parent)| matches!(parent, Parent::Oidc { configuration, .. } if !current.contains(configuration)));

@@ -45,11 +45,11 @@ pub enum Principal {
         id: String,
         /// The id of the key. Empty for a token.
         key_id: String,
-        /// The name of the key, or the id of the token.
+        /// The extra attributes of the Kubernetes user: the name of the key, or the id of the token.
         extra: BTreeMap<String, Vec<String>>,
         bound: Option<Arc<Bound>>,
     },
-    /// A key of a tenant that may do less than everything.
+    /// An API key that has only some of its tenant's rights, because of its role or because it is for one cluster.
     Limited(Box<LimitedKey>),
     /// A user of the Kubernetes API.
     User(Box<Identity>),
@@ -91,8 +91,8 @@ struct PresentedKey {
 }
 
 impl PresentedKeys {
-    /// Collects the credentials for the routes of tenants: `X-Api-Key` first, then Bearer, which can be a token.
-    /// `now_ms` is cluster time.
+    /// Collects the credentials for the routes of tenants: `X-Api-Key` first, then Bearer, which can be a key or a
+    /// token. `now_ms` is cluster time.
     #[must_use]
     pub fn for_tenant(headers: &HeaderMap, now_ms: u64) -> Self {
         Self::from_keys([header(headers, API_KEY_HEADER)], now_ms, bearer_candidate(headers, now_ms))

@@ -82,7 +82,8 @@ impl Method {
 
         let key = header(headers, API_KEY_HEADER).or_else(|| header(headers, ADMIN_KEY_HEADER));
         match key.or_else(|| bearer(headers)).map(|text| (text, Self::from_key(text))) {
-            // Besides keys, the Quilt API accepts only tenant tokens, which are JWTs.
+            // Of the credentials without a known prefix, the Quilt API accepts only tenant tokens. They are JWTs, which
+            // contain dots.
             Some((text, Self::External)) if text.contains('.') => Self::TenantToken,
             Some((_, method)) => method,
             None => Self::None,

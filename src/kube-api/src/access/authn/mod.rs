@@ -1,8 +1,8 @@
 //! Authentication: finds the owner of an API key, admin key, token or client certificate.
 //!
 //! Except for [`external`] services, authentication is synchronous and reads one view of the state. The caller chooses
-//! the view, and repeats the check on a linearizable view before it refuses a request. Start with [`credential`], which
-//! tries each kind of credential.
+//! the view, which may be stale and lack a new credential. So the caller repeats the check on a linearizable view
+//! before it refuses a request. Start with [`credential`], which tries each kind of credential.
 
 mod admin_key;
 pub(crate) mod bootstrap_token;

@@ -24,7 +24,7 @@ use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, KEY_NAME, S
 /// ClusterRole of that name.
 pub(super) const GROUP: &str = "quilt:keys:";
 
-/// A key with a role below [`Role::Owner`].
+/// A key that has a role below [`Role::Owner`], or is limited to one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitedKey {
     pub id: String,
@@ -98,8 +98,10 @@ pub enum KeyKind {
     Revoked,
     /// Grants everything of its tenant, and never expires.
     Tenant,
-    /// A tenant's key with a role, an expiry or a single cluster. It is a separate kind so that release 0.1.0 refuses
-    /// the key: that release would ignore the limiting fields of a `Tenant` record and grant everything.
+    /// A tenant's key with a role, an expiry or a single cluster.
+    ///
+    /// It is a separate kind so that quiltd 0.1.0 refuses the key: that release would ignore the limiting fields of a
+    /// `Tenant` record and grant everything.
     Limited,
     /// Grants nothing.
     #[default]

@@ -167,7 +167,7 @@ impl ServiceAccountToken {
         ends.into_iter().flatten().any(|end| self.now_ms >= end.saturating_add(LEEWAY_MS))
     }
 
-    /// Checks the token for a service that is one of `audiences`.
+    /// Checks the token, which must have been issued for at least one of `audiences`.
     ///
     /// # Errors
     /// When `view` cannot be read.

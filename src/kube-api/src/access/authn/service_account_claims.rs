@@ -143,8 +143,8 @@ impl Claims {
     }
 }
 
-/// Returns the value of the claim `iss` in the tokens of a cluster. The discovery document and the keys are below this
-/// URL.
+/// Returns the value of the claim `iss` in the tokens of a cluster. The cluster's OIDC discovery document and public
+/// keys are served below this URL.
 #[must_use]
 pub fn issuer(cluster: &str) -> String {
     if cluster == ClusterId::built_in().as_str() {

@@ -13,8 +13,11 @@ use crate::store::{NODES, StoredObject};
 
 /// The longest validity of a token. A longer request is shortened to it.
 pub const TTL_SECS_MAX: u64 = 365 * 24 * 60 * 60;
-/// The validity that Pods ask for by default, as in upstream. Their programs may read the token only once, so such a
-/// token is really valid for [`TTL_SECS_MAX`], and only the claim `warnafter` says when it should have been renewed.
+/// The validity that Pods ask for by default, as in upstream.
+///
+/// A program in a Pod might never read its token again. So a Pod's token for the API with this validity is really valid
+/// for [`TTL_SECS_MAX`], unless a short-lived credential has requested it. Only the claim `warnafter` says when the
+/// token should have been renewed.
 pub(crate) const POD_TTL_SECS: u64 = 3607;
 
 pub struct TokenIssuer<'a> {
@@ -70,7 +73,7 @@ impl<'a> TokenIssuer<'a> {
         api_audiences(&self.signer.issuer)
     }
 
-    /// Issues a token for a Secret, and returns it with its id.
+    /// Issues a token that is stored in a Secret and does not expire. Returns the token with its id.
     pub(crate) fn issue_stored(
         &self,
         namespace: &str,

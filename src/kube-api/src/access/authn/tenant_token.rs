@@ -99,8 +99,10 @@ pub(super) struct PresentedToken {
     token: UnverifiedToken,
     /// Cluster time of the request.
     pub(super) now_ms: u64,
-    /// The public key that has verified the signature, and the claims. They are kept because a request is authenticated
-    /// on several views.
+    /// The public key that has verified the signature, and the claims.
+    ///
+    /// They are kept because one request can be authenticated several times, each time on a newer view (snapshot) of
+    /// the replicated state: for example, again before the request is refused or its write is proposed.
     verified: OnceLock<(Vec<u8>, Claims)>,
 }
 

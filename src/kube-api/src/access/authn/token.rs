@@ -3,8 +3,8 @@
 //! then receives.
 //!
 //! A token is only looked up in the cluster that the path names, so a token of another cluster is unknown. An invalid
-//! token is `None`, whatever is wrong with it. An expiry is stored twice: in the replicated *cluster time*, and in wall
-//! time.
+//! token is `None`, whatever is wrong with it. The expiry of a join token is stored twice: in wall time, and in
+//! *cluster time*, the clock of the replicated state.
 
 use http::HeaderMap;
 use quilt_proto::{Compare, Key, Revision};
@@ -57,8 +57,8 @@ pub fn internal(cluster: &str, resource: &str, name: &str) -> Option<Key> {
     Key::new(cluster, INTERNAL_GROUP, resource, "", name).ok()
 }
 
-/// Releases up to 0.4.0 have not stored the wall-time expiry of a join token. None of their tokens was valid for longer
-/// than this.
+/// The longest validity of a join token from quiltd 0.4.0 or earlier. Those releases stored no wall-time expiry, so the
+/// expiry of such a token is taken to be this long after its creation.
 const EARLIER_JOIN_TTL_SECS_MAX: u64 = 86_400;
 
 const JOIN_TOKENS: &str = "jointokens";
@@ -67,9 +67,11 @@ pub(crate) const REPLICA_TOKENS: &str = "replicatokens";
 /// Resource of the tokens that are exchanged for an admin key.
 pub(crate) const LOGIN_TOKENS: &str = "logintokens";
 
-/// Whether a restore from a backup must leave out the record with this key. That applies to tokens that may have been
-/// used up since the backup. It also applies to the keys that sign tenant tokens: such a token may have been revoked
-/// since the backup, and the restored record of its tenant would not show that.
+/// Whether a restore from a backup must leave out the record with this key.
+///
+/// That applies to tokens that may have been used up or revoked since the backup. It also applies to the keys that sign
+/// tenant tokens: such a token may have been revoked since the backup, and the restored record of its tenant would not
+/// show that.
 #[must_use]
 pub fn spent_by_restore(key: &Key) -> bool {
     let parts = key.parts();

@@ -7,8 +7,9 @@
 //! into a certificate and no `TokenReview` returns it.
 //!
 //! The user name in the replica's certificate contains the cluster whose Node the replica has called. That matters
-//! because any tenant can write the address of another cluster's kubelet into a Node of its own. That kubelet asks its
-//! own cluster, which sees another cluster in the user name and refuses.
+//! because any tenant can write the address of another cluster's kubelet into a Node of its own. The replica then calls
+//! that kubelet in the name of the tenant's cluster. The kubelet asks its own cluster, which sees another cluster in
+//! the user name and refuses.
 
 use crate::access::authz::Attributes;
 use crate::access::identity::Identity;

@@ -1,6 +1,9 @@
 //! Authorization. Operators of the control plane, members of `system:masters` and a tenant's own API keys may do
-//! everything in the clusters for which their credential is valid. The rights of all other users follow from the Roles,
-//! ClusterRoles and bindings of the cluster, as in Kubernetes' RBAC.
+//! everything in the clusters for which their credential is valid.
+//!
+//! There are two exceptions: an operator's admin key with the role `view` may only read, and a tenant's API key with a
+//! limited role counts as an ordinary user. The rights of ordinary users follow from the Roles, ClusterRoles and
+//! bindings of the cluster, as in Kubernetes' RBAC. Kubelets also have built-in rights.
 //!
 //! [`check`] decides on a view of the replicated state. The [`Grant`] that it returns names the records that the
 //! decision depends on, so that a write fails if those records have changed meanwhile.

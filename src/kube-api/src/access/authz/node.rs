@@ -32,7 +32,7 @@ enum Reach {
     Bound,
     /// The objects that the node's Pods refer to.
     Referred(Referred),
-    /// The volumes of the claims that the node's Pods refer to.
+    /// The PersistentVolumes of the PersistentVolumeClaims that the node's Pods refer to.
     Volume,
     /// The VolumeAttachments of the node.
     Attached,
@@ -89,7 +89,7 @@ const PERMISSIONS: [Permission; 29] = [
     on("coordination.k8s.io", "leases", MANAGE, Reach::OwnLease),
     on("node.k8s.io", "runtimeclasses", READ, Reach::All),
     on("resource.k8s.io", "resourceclaims", GET, Reach::Referred(Referred::ResourceClaim)),
-    // A kubelet deletes the slices of drivers that are gone.
+    // A kubelet deletes the ResourceSlices of the device drivers that are gone from its node.
     on(SLICES.0, SLICES.1, &["delete", "deletecollection", "get", "list", "watch"], Reach::Slice),
     on(STORAGE, "csidrivers", READ, Reach::All),
     on(STORAGE, "csinodes", MANAGE, Reach::Own),

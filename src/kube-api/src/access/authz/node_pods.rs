@@ -13,7 +13,8 @@ use serde_json::Value;
 use crate::store::index::Index;
 use crate::store::{PODS, corrupt};
 
-/// The path of the ResourceClaims that were made for a Pod from templates. Kubelets do not write this field.
+/// The path of the field of a Pod that names the ResourceClaims made for it from templates. Kubelets do not write this
+/// field.
 pub(crate) const CLAIM_STATUSES: [&str; 2] = ["status", "resourceClaimStatuses"];
 
 /// A kind of object that Pods refer to by name, in their own namespace.

@@ -21,7 +21,7 @@ use super::share::{Balance, Limit, Share, TokenOutcome};
 const SHARDS: usize = 64;
 /// How long to wait for the leader before a request is served without it.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the leader is not asked after it did not answer.
+/// After the leader has failed to answer, requests are served for this long without asking it for tokens.
 const LEADERLESS_MS: u64 = 1_000;
 /// The pause before the leader is asked again for tokens that other replicas may give back.
 const RETRY: Duration = Duration::from_millis(100);
@@ -52,7 +52,7 @@ pub(super) struct RequestBudgets {
 struct Budget {
     share: Share,
     window_ms: u64,
-    /// Held by the request that asks the leader for tokens. Other requests wait for it.
+    /// Held by the request that asks the leader for tokens. Other requests of the budget wait for this lock.
     asking: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -213,7 +213,9 @@ impl RequestBudgets {
     }
 
     /// Returns a report for each budget for which `has_news` finds something to tell the leader, and whether any budget
-    /// is in use. Forgets the budgets whose window has ended.
+    /// is in use.
+    ///
+    /// Forgets the budgets whose window ended more than `KEEP_MS` ago.
     fn collect_reports(&self, has_news: fn(&Share, u64) -> bool) -> (Vec<BudgetReport>, bool) {
         let now_ms = self.replica.cluster_time_ms();
         let mut reports = Vec::new();

@@ -9,7 +9,7 @@ pub enum Class {
     Get,
     Write,
     Delete,
-    /// Watches are not counted. Only the number that are open at once is limited.
+    /// This class has no rate limit. Only the number of watches that are open at once is limited.
     Watch,
 }
 

@@ -1,5 +1,5 @@
-//! [`FreeWrites`]: the bytes of Leases and heartbeats that each user may write in a minute without counting against its
-//! rate limit.
+//! [`FreeWrites`]: the bytes of Leases and node heartbeats that each user may write in a minute without counting
+//! against its rate limit.
 //!
 //! Each replica counts for itself, because these requests must not wait for the leader.
 

@@ -13,7 +13,7 @@ use std::collections::HashMap;
 
 use quilt_proto::leader_service::{BudgetGrant, BudgetReport};
 
-/// How long a replica may spend tokens before it has to ask again.
+/// How long granted tokens are valid. After this time the replica drops its unspent tokens, and has to ask again.
 pub(super) const LEASE_MS: u64 = 5_000;
 /// The tokens of a replica that no longer reports are given to other replicas this long after its last report.
 const LOST_AFTER_MS: u64 = LEASE_MS + 1_000;
@@ -159,8 +159,9 @@ mod tests {
         BudgetReport { budget: "u".into(), limit: 50, window_ms: 60_000, ends_ms, spent, held, sequence, wants: true }
     }
 
-    /// A grant is an eighth of the remaining tokens, and a single token below a fifth of the limit. A replica that asks
-    /// for the last tokens waits for those that other replicas hold.
+    /// A grant is an eighth of the remaining tokens, or a single token once less than a fifth of the limit remains.
+    ///
+    /// A replica that asks for the last tokens waits for those that other replicas hold.
     #[test]
     fn blocks_become_smaller() {
         let mut ledger = Ledger::new(0);

@@ -1,8 +1,8 @@
 //! [`Limits`]: rate limits and concurrency limits for the requests of users and tenants.
 //!
-//! Each user, and each tenant as a whole, has a *budget* of requests for each minute, which all replicas share. Each
-//! replica also has a number of *seats*, which bounds the requests that it works on at once. Operators and the control
-//! plane itself have no limits.
+//! Each user, and each tenant as a whole, has a *budget* of requests for each window of time (by default a minute),
+//! which all replicas share. Each replica also has a number of *seats*, which bounds the requests that it works on at
+//! once. Operators and the control plane itself have no limits.
 //!
 //! The order of a request is: authenticate, authorize, count against the budgets, receive the body, wait for a seat,
 //! work. Start with `permit`, which takes these steps. `budgets`, `share` and `ledger` distribute a budget among the
@@ -124,7 +124,8 @@ impl Limits {
         self.refusals.wait_for_turn().await;
     }
 
-    /// Returns the settings, or `None` if users are not limited. Reads the stored settings again when that is due.
+    /// Returns the settings, or `None` if users are not limited. Reads the stored settings again if `READ_EVERY_MS` has
+    /// passed.
     fn in_force(&self) -> Option<Arc<Settings>> {
         let now_ms = self.replica.cluster_time_ms();
         let read_at_ms = self.read_at_ms.load(Ordering::Relaxed);

@@ -70,7 +70,8 @@ mod tests {
     use crate::store::put_record;
     use crate::store::tenant_range;
 
-    /// All clusters of a tenant have the same owner. An unknown cluster is not cached.
+    /// Each cluster is mapped to its tenant. A lookup that finds no cluster is not cached, so the cluster is found once
+    /// it exists.
     #[tokio::test]
     async fn clusters_of_a_tenant_share() {
         let replica = Replica::memory(ReplicaId(1)).await;

@@ -3,8 +3,8 @@
 //! A request first counts against the *budgets* of requests per minute. A watch then counts among its user's open
 //! watches. Any other request waits for *seats*, which bound how much a replica works on at once.
 //!
-//! The *gate* limits the memory and CPU time of each tenant's requests. It also limits the bytes of responses that a
-//! tenant's clients have not read yet: a tenant below that limit has *room*.
+//! The *gate* (`crate::gate`) limits the memory and CPU time of each tenant's requests. It also limits the bytes of
+//! responses that a tenant's clients have not read yet: a tenant below that limit has *room*.
 
 use std::sync::Arc;
 
@@ -44,7 +44,7 @@ pub struct Demand<'a> {
     pub namespace: &'a str,
     pub class: Class,
     pub is_watch: bool,
-    /// Whether roles allow the user everything in the cluster.
+    /// Whether the user's RBAC roles allow everything in the cluster.
     pub is_by_administrator: bool,
 }
 
@@ -172,8 +172,8 @@ impl Limits {
         tenant: Option<&Arc<str>>,
         demand: &Demand<'_>,
     ) -> Result<Standing, Refused> {
-        // A page of the web console lists many kinds at once. So its reads have a budget of their own, separate from
-        // kubectl's and as large as that of an administrator.
+        // A page of the web console lists many kinds at once. So a user's reads through the console have a budget of
+        // their own, separate from the same user's other requests and as large as that of an administrator.
         let is_console =
             matches!(demand.class, Class::Get | Class::List) && identity.guards.iter().any(console_token::is_guard);
         let demand = &Demand { is_by_administrator: demand.is_by_administrator || is_console, ..*demand };
@@ -332,7 +332,8 @@ fn send_chunks_in_turns(body: Body, mut place: QueuePlace) -> Body {
     }))
 }
 
-/// Waits for the seats for a chunk. If the list also had to wait for room, returns its reservation of that room too.
+/// Waits for the seats for a chunk. If the list also had to wait for room, also returns the claim that reserves that
+/// room for the chunk.
 async fn wait_for_turn(place: &QueuePlace) -> Result<(Option<Working>, Option<Claim>), Full> {
     let working = place.queue.begin(&place.waiting).await.ok();
     if gate::has_room() {

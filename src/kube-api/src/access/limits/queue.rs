@@ -35,7 +35,8 @@ const PAUSE: Duration = Duration::from_millis(1);
 pub(super) struct SeatQueue {
     gate: Arc<Gate>,
     seats: Arc<Pool>,
-    /// For each tenant, the pool in which its users share the tenant's seats.
+    /// For each tenant, the `Pool` (a semaphore with a limit for each user) in which its users share the tenant's
+    /// seats.
     users: Mutex<HashMap<Arc<str>, Weak<Pool>>>,
 }
 
@@ -76,7 +77,8 @@ impl SeatQueue {
         Ok(Working { _user: user, _tenant: tenant })
     }
 
-    /// Returns the most seats that one user may take. Some are left for the small requests of other users.
+    /// Returns the most seats that one user may take: three quarters of the seats of a tenant. The rest is left for the
+    /// small requests of the tenant's other users.
     fn count_seats_of_user(&self) -> usize {
         let share = self.seats.spec().size.share;
         share - share / 4

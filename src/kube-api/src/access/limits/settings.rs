@@ -38,9 +38,9 @@ const NAME_BYTES_MAX: usize = 253;
 #[serde(default)]
 #[schemars(rename = "Limits")]
 pub struct Settings {
-    /// Without it nothing is limited.
+    /// Whether these limits are in force. A tenant's own limit of requests per minute applies in any case.
     pub enabled: bool,
-    /// Length of a window. It begins with the first request that counts.
+    /// The length of a window in seconds. A window begins with the first request that counts.
     pub window_secs: u32,
     /// Lists.
     pub list: u32,
@@ -58,7 +58,7 @@ pub struct Settings {
     pub watches: u32,
     /// Requests of a user that may be queued, on one replica.
     pub queue: u32,
-    /// Limits for certain users, groups or namespaces. The first one that applies counts.
+    /// Limits for certain users, groups or namespaces. The first rule that matches a request sets its limit.
     pub rules: Vec<Rule>,
 }
 
@@ -80,7 +80,8 @@ impl Default for Settings {
     }
 }
 
-/// A limit for requests of any class. It applies where each of its lists is empty or has the value of the request.
+/// A limit for requests of any class. It applies to a request if each of `users`, `groups` and `namespaces` is empty or
+/// matches the request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "LimitRule")]
@@ -93,7 +94,7 @@ pub struct Rule {
     pub groups: BTreeSet<String>,
     /// Namespaces that the request is for.
     pub namespaces: BTreeSet<String>,
-    /// Null for no limit.
+    /// The requests that each user may send in one window. Null for no limit.
     pub requests: Option<u32>,
 }
 
@@ -129,8 +130,8 @@ impl Settings {
         tenant_range("settings", "", "limits")
     }
 
-    /// Returns the settings that a new control plane starts with. If no settings are stored, nothing is limited, as in
-    /// control planes that were created before the limits existed.
+    /// Returns the settings that a new control plane starts with. If no settings are stored, users are not limited, as
+    /// in control planes that were created before the limits existed.
     #[must_use]
     pub fn for_new_control_plane() -> Self {
         Self { enabled: true, ..Self::default() }
@@ -198,7 +199,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Whether the requests of this identity are not counted.
+    /// Whether the requests of this identity count against no budget of a user.
     pub(super) fn exempts(identity: &Identity) -> bool {
         identity.is_in(MASTERS)
     }

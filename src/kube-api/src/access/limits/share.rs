@@ -102,7 +102,7 @@ impl Share {
         TokenOutcome::Served(Balance { has_become_low, ..balance })
     }
 
-    /// Serves a request while there is no leader.
+    /// Counts a request that is served without a token, because no leader answers.
     pub(super) fn pass(&mut self, limit: Limit, now_ms: u64) -> Balance {
         if self.ends_ms <= now_ms {
             self.ends_ms = now_ms.saturating_add(limit.window_ms);

@@ -2,8 +2,8 @@
 //! each window of time. The leader grants *tokens* to the replicas, one for each request, and they report what they
 //! have spent.
 //!
-//! Messages take random times, overtake each other and get lost, and leaders change. The tests check that the user gets
-//! exactly the limit, and is not refused before reaching it.
+//! Messages take random times and overtake each other. Leaders change, and the reports on their way to the former
+//! leader are then lost. The tests check that the user gets exactly the limit, and is not refused before reaching it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};

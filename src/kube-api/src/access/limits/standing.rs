@@ -31,7 +31,7 @@ pub struct Refused {
 /// The owner of a limit.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LimitOwner<'a> {
-    /// A user, with the name of the limit in the settings.
+    /// A user. `number` is the name of the setting that has the limit, such as `list`.
     User {
         user: &'a str,
         number: &'a str,
@@ -46,7 +46,8 @@ pub(super) enum LimitOwner<'a> {
 }
 
 impl LimitOwner<'_> {
-    /// Returns a message that says that the owner has `done` something to the limit, and how an operator can raise it.
+    /// Returns a message about the limit, with the command by which an operator can raise it. `done` is what the owner
+    /// has done to the limit, such as "used up", and `effect` is the consequence.
     fn describe(self, limit: Limit, done: &str, effect: &str) -> String {
         let budget = |tenant| format!("tenant budget set {tenant} --requests N");
         let (subject, name, command) = match self {

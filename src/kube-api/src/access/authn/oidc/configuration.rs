@@ -22,8 +22,10 @@ const VERSIONS: [&str; 3] =
 /// The most issuers, as in upstream.
 const ISSUERS_MAX: usize = 64;
 
-/// Parses the issuers in a configuration. `before` has the issuers of the previous configuration. An issuer that is in
-/// both configurations keeps the public keys that were already fetched from it.
+/// Parses the issuers in a configuration. `before` has the issuers of the previous configuration.
+///
+/// An issuer that is in both configurations keeps the public keys that were already fetched from it, unless its
+/// discovery URL or its certificate authorities have changed.
 pub(in crate::access::authn) fn parse(
     settings: &Settings,
     before: &[Arc<Issuer>],
@@ -276,8 +278,10 @@ fn parse_extra(entry: &Setting<'_>) -> Result<(String, Expression), SettingsErro
     Ok((key.to_owned(), expression.map_err(|error| entry.at("valueExpression").refuse(error))?))
 }
 
-/// Refuses a username expression that uses the email unless some expression checks `email_verified`. If the username is
-/// mapped directly from the claim `email`, every login checks `email_verified` anyway.
+/// Refuses a username expression that uses the email unless some expression checks `email_verified`.
+///
+/// If the username is mapped directly from the claim `email`, a token whose `email_verified` is present and not true is
+/// refused anyway.
 fn check_email(
     mappings: &Setting<'_>,
     username: &Mapping,

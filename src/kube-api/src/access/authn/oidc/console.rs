@@ -59,8 +59,10 @@ impl Issuer {
         Some(self.console.as_ref()?.configuration.clone())
     }
 
-    /// Describes this issuer to the console's login page. Returns `None` without a client for the console, and until
-    /// the discovery document has been read.
+    /// Describes this issuer to the console's login page.
+    ///
+    /// Returns `None` if the console has no OAuth client at this issuer, if the discovery document has not been read
+    /// yet, or if the authorization endpoint does not use HTTPS.
     pub(in crate::access::authn) fn provider(&self) -> Option<Provider> {
         let client = self.console.as_ref()?;
         self.prepare();

@@ -106,7 +106,7 @@ impl IssuerKeys {
         if self.cached.read().is_none() { self.calls.failure() } else { None }
     }
 
-    /// Reads the keys before the first token arrives.
+    /// Starts to read the keys in the background if none are cached, so that the first login need not wait for them.
     pub(super) fn prepare(self: &Arc<Self>) {
         if self.cached.read().is_none() && self.attempts.try_lock().is_ok() {
             self.spawn_renewal(None);

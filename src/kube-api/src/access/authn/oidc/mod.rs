@@ -22,7 +22,7 @@ pub(super) use token::Token;
 
 /// A token is accepted for this long after its expiry, because clocks differ.
 const EXPIRY_LEEWAY_SECS: f64 = 10.0;
-/// A token may be from this far in the future, as in upstream.
+/// A token is accepted for this long before the time in its claim `nbf`, as in kube-apiserver.
 const START_LEEWAY_SECS: f64 = 300.0;
 
 /// The prefixes of user and group names that only the control plane and its clusters may assign. Each cluster binds
@@ -43,7 +43,7 @@ pub(super) struct Issuer {
     uid: Option<Mapping>,
     extra: Vec<(String, Expression)>,
     user_rules: Vec<Condition>,
-    /// The clusters in which the issuer's users exist.
+    /// The clusters in which the issuer's users are accepted.
     scope: Scope,
     console: Option<console::ConsoleClient>,
 }

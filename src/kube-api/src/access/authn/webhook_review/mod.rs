@@ -2,7 +2,7 @@
 //!
 //! While the service is down, cached logins continue to work, and a circuit breaker refuses other tokens without a long
 //! wait. Any client can send any token, and must not be able to open the breaker with tokens that cause errors. So an
-//! error response makes the service count as down only if the response says that the service is unavailable.
+//! error response makes the service count as down only if its status is 502, 503 or 504.
 
 mod cache;
 mod kubeconfig;
@@ -30,7 +30,8 @@ use kubeconfig::Credential;
 const CALLS_MAX: usize = 32;
 /// A failed call is repeated once after this time, since an idle connection may have been closed.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// After this many failures in a row the service counts as down.
+/// After this many failed calls in a row, an alarm is raised. After this many calls in a row that have found the
+/// service down, the circuit breaker opens.
 const FAILURES_MAX: u32 = 3;
 /// While the service is down, only one token is sent to it in each such interval, as a probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,7 +86,7 @@ pub(super) struct Webhook {
 
 #[derive(Debug, Default)]
 struct Health {
-    /// The number of calls in a row that have failed for any reason.
+    /// The number of calls in a row that have ended with `ReviewError::Failed` or `ReviewError::Down`.
     failures: u32,
     /// The number of calls in a row that have found the service down.
     outages: u32,

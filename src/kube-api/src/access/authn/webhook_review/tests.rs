@@ -154,7 +154,7 @@ async fn known_tokens_work_while_the_service_is_down() {
     assert!(webhook.pending.lock().is_empty());
 }
 
-/// Whatever status an invalid token causes, valid tokens are still reviewed. A refusal raises no alarm.
+/// If invalid tokens cause the status 400, 401, 403 or 500, valid tokens are still reviewed. Only 500 raises an alarm.
 #[tokio::test]
 async fn refused_tokens_keep_nobody_out() {
     let (webhook, _) = start().await;
