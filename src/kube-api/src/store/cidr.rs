@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 
 use ipnet::Ipv4Net;
 
-/// The valid prefix lengths of a range for Services. The smallest range still has room beside the addresses of the API
-/// and of DNS.
+/// The valid prefix lengths of a range for Services. Even the smallest range has addresses left after the cluster IPs
+/// of the Kubernetes API and of DNS are taken.
 pub const SERVICE_PREFIXES: RangeInclusive<u8> = 12..=27;
 
 /// A network without host bits. Unlike a bare [`Ipv4Net`], it numbers its subnets and addresses.
@@ -27,7 +27,7 @@ const SPECIAL: [Ipv4Block; 5] = [
 pub enum CidrError {
     #[error("not an IPv4 CIDR such as 10.42.0.0/16")]
     Malformed,
-    /// The address is not that of a network. Has the network that was probably meant.
+    /// The address is not that of a network. The value is the network that was probably meant.
     #[error("has host bits set; the network is {0}")]
     HostBits(Ipv4Block),
 }

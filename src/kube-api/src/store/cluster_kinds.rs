@@ -75,7 +75,8 @@ impl DefinitionVersion {
     }
 }
 
-/// A kind and the definition that it was made from.
+/// A kind and the definition that it was made from. The definition is `None` for a built-in kind, and for a definition
+/// that is not committed yet.
 pub type CustomKind = (Arc<Kind>, Option<DefinitionVersion>);
 
 /// The kinds of one version of a definition. There are none unless the definition is established.
@@ -230,7 +231,7 @@ impl ParsedDefinitions {
 /// Returns the custom kinds of an API group in `view`. The definition of a kind is `None` if the view shows a version
 /// that is not committed yet.
 ///
-/// Parses definitions on the current thread, so the caller must be on a thread that may work for long.
+/// Parses definitions on the current thread, so the caller must be on a thread that may be blocked for a long time.
 pub fn kinds_of_group(store: &Store, view: &View, cluster: &str, group: &str) -> Result<Vec<CustomKind>, Problem> {
     let mut found = Vec::new();
     let Ok(prefix) = KeyPrefix::resource(cluster, GROUP, RESOURCE) else { return Ok(found) };

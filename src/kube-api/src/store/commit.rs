@@ -2,8 +2,8 @@
 //! if another write came first (optimistic concurrency).
 //!
 //! A *view* is a snapshot of the replicated state, and a *plan* is the transaction that a write builds from it. The
-//! local view may lag, so if planning refuses the write, that refusal is returned only after planning on a linearizable
-//! view has refused it too. The *compares* of a transaction are its preconditions.
+//! local view may lag, so a refusal that depends on the state is returned only after planning on a linearizable view
+//! has refused the write too. The *compares* of a transaction are its preconditions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -69,8 +69,8 @@ pub struct Compares {
 }
 
 impl Compares {
-    /// Adds the compares of a change that was planned on `view`. Keys that the transaction itself writes are not
-    /// compared, and no compare is added twice.
+    /// Adds the compares of a change that was planned on `view`. Keys that an earlier part of the transaction writes
+    /// are not compared, and no compare is added twice.
     pub fn add(&mut self, view: &View, compares: Vec<Compare>) {
         for compare in compares {
             if Key::from_bytes(compare.key.clone()).is_ok_and(|key| view.is_pending(&key)) {
@@ -122,8 +122,8 @@ impl<T> WriteOutcome<T> {
 /// The most plans that are made for one request before it gives up because other writers keep coming first.
 const PLANS_MAX: usize = 64;
 
-/// After its deadline has passed, a request may still wait this long for one last read. That read shows what the
-/// concurrent writes have done that made its transactions fail.
+/// After its deadline has passed, a request may still wait this long for one last read. That read shows the result of
+/// the concurrent writes that made the request's transactions fail.
 const LAST_READ: Duration = Duration::from_millis(250);
 
 /// Commits what `plan` decides. `plan` may be called several times, each time with a newer view; `contended` is the

@@ -36,9 +36,11 @@ pub struct Cluster {
     pub node_cidr_prefix: u8,
     /// A node without heartbeats for this long becomes `not_ready`.
     pub node_timeout_secs: u32,
-    /// After this much more time, the placements of such a node move to other nodes.
+    /// After this much more time, the *placements* on such a node (the Pods of the Quilt API's Workloads) move to other
+    /// nodes.
     pub placement_grace_secs: u32,
-    /// The grace period for Kubernetes Pods without tolerations of their own. Clusters of earlier releases have none.
+    /// How long Kubernetes Pods without tolerations of their own stay on a node that is not ready. It is `None` in
+    /// clusters that earlier releases have created, which use `placement_grace_secs` instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_toleration_secs: Option<u32>,
     /// The Pod Security Standards level that the cluster's Pods must meet, whatever their namespaces say. It is copied
@@ -78,7 +80,8 @@ pub const SERVICE_RANGES_EACH_MAX: usize = 16;
 /// The most ranges for Services that all tenants together may have, besides the default range.
 pub const SERVICE_RANGES_MAX: usize = 256;
 
-/// Takes pairs of a tenant and a range for Services, and returns the first ranges that are within the limits.
+/// Takes pairs of a tenant and an address range for Services. Returns the ranges other than the default, leaving out
+/// those that come after their tenant's limit or the total limit is reached.
 pub fn limit_service_ranges<'a>(ranges: impl Iterator<Item = (&'a str, &'a str)>) -> BTreeSet<&'a str> {
     let mut all = BTreeSet::new();
     let mut by_tenant = BTreeMap::<_, BTreeSet<_>>::new();

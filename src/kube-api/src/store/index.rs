@@ -61,9 +61,10 @@ struct VersionedIndex<I> {
 }
 
 impl<I: Index + Send + 'static> Indexes<I> {
-    /// Builds the index of `cluster` at `place`, usually a worker thread, unless it is built already. In a large
-    /// cluster, building takes a second or more, and a thread that serves connections could answer nothing else during
-    /// that time. If building fails, the next read of the index returns the error.
+    /// Builds the index of `cluster` unless it is built already. `place` says on which thread, usually a worker thread.
+    ///
+    /// In a large cluster, building takes a second or more, and a thread that serves connections could answer nothing
+    /// else during that time. If building fails, the next read of the index returns the error.
     pub async fn build(self: &Arc<Self>, place: Place, view: &View, cluster: &str) {
         let index = self.get_or_create(view, cluster);
         let _building = index.building.lock().await;
@@ -90,8 +91,8 @@ impl<I: Index> Indexes<I> {
         })
     }
 
-    /// Reads the index of `cluster`. Also returns the view that it matches: `view`, or a newer one if the index is
-    /// already ahead of it.
+    /// Reads the index of `cluster`. Also returns the view (the snapshot of the state) that the index matches: `view`,
+    /// or a newer one if the index is already ahead of it.
     pub fn read<T>(&self, view: &View, cluster: &str, read: impl FnOnce(&I) -> T) -> Result<(View, T), ReadError> {
         self.get_or_create(view, cluster).visit(|followed| {
             let view = followed.reach(view, cluster)?;
@@ -131,8 +132,10 @@ impl<I: Index> Indexes<I> {
 }
 
 impl<I> ClusterIndex<I> {
-    /// Runs `work` on the locked index. The index serves all requests of its cluster, so the work is not charged to the
-    /// current request, whose limits cannot interrupt it.
+    /// Runs `work` on the locked index.
+    ///
+    /// The index serves all requests of its cluster, so the work does not count against the current request's limits of
+    /// time and memory, and these limits cannot interrupt it.
     fn visit<T>(&self, work: impl FnOnce(&mut VersionedIndex<I>) -> Result<T, ReadError>) -> Result<T, ReadError> {
         let mut followed = crate::gate::lock(&self.followed)?;
         followed.last_used = Instant::now();

@@ -15,7 +15,7 @@ use crate::store::StoredObject;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Sends `request` to the leader until it succeeds or the deadline has passed.
+/// Sends `request` to the leader, and retries until the deadline while the leader's service reports a failure.
 pub async fn request_leader<Q: LeaderRequest>(
     replica: &Replica,
     request: &Q,

@@ -89,8 +89,7 @@ impl Store {
             || tokio::time::timeout(ACTIVATION_TIMEOUT, self.replica.activation(feature)).await.is_ok()
     }
 
-    /// Waits a moment for a new control plane to get its feature level. A token that is issued before then would
-    /// outlive the credential that has asked for it.
+    /// Waits a moment for a new control plane to raise its feature level from 0 to 1 or higher.
     pub async fn wait_for_first_level(&self) {
         self.has_feature(Feature::LevelInData).await;
     }

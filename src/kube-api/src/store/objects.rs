@@ -1,5 +1,5 @@
-//! Reads and writes Kubernetes objects, and the control plane's own records, for the Quilt API and for the control
-//! plane itself.
+//! Reads and writes Kubernetes objects, and the control plane's own records (such as tenants and credentials), for the
+//! Quilt API and for the control plane itself.
 //!
 //! Objects are stored in the same canonical form as by the Kubernetes API, so the stored bytes do not depend on which
 //! API wrote them.
@@ -68,7 +68,7 @@ pub fn kind_of(api_version: &str, kind: &str) -> Option<&'static Kind> {
     registry().kind(group, version, kind)
 }
 
-/// The most records and bytes of one read, which blocks its thread.
+/// The most records and bytes in one page of a scan. Reading a page blocks the thread.
 pub(crate) const PAGE: Limit = Limit { records: 500, bytes: 1 << 20 };
 
 impl ResourceKind {
@@ -117,8 +117,8 @@ impl ResourceKind {
         })
     }
 
-    /// Finds the object whose `metadata.uid` is `uid`, by scanning all objects of the kind. [`crate::store::uids`] has
-    /// an index.
+    /// Finds the object whose `metadata.uid` is `uid`, by scanning all objects of the kind. For Nodes and Workloads,
+    /// [`crate::store::uids`] has an index that avoids the scan.
     pub fn by_uid(&self, view: &View, cluster: &str, uid: &str) -> Result<Option<StoredObject>, ReadError> {
         let mut found = None;
         let Some(prefix) = self.prefix(cluster) else { return Ok(found) };

@@ -2,7 +2,8 @@
 //! that node.
 //!
 //! The index also has each Pod's *placement id*, the id under which the Quilt API shows the Pod. For a Pod of a
-//! Workload, it is the annotation `quilt.sh/placement-id`; for any other Pod, it is the Pod's uid.
+//! Workload (the Quilt API's kind for a set of identical Pods), it is the annotation `quilt.sh/placement-id`; for any
+//! other Pod, it is the Pod's uid.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

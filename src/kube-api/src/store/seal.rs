@@ -1,6 +1,7 @@
-//! Envelope encryption of sensitive fields, here called *sealing*. Each write encrypts them with a new data key
-//! (AES-256-GCM), and the data key with the *root key* (`RootKey`), which all replicas have. Log, state, snapshots and
-//! backups only contain the result.
+//! Envelope encryption of sensitive fields, here called *sealing*.
+//!
+//! Each write encrypts them with a new data key (AES-256-GCM), and the data key with the *root key* (`RootKey`), which
+//! all replicas have. The Raft log, the state, snapshots and backups contain only the encrypted form.
 //!
 //! So that the root key can be rotated, a `RootKey` holds a list of keys. Only the first, the *current key*, encrypts.
 //!

@@ -1,6 +1,7 @@
 //! [`Subnets`]: an index of which Pod subnets of a cluster are taken by nodes, so that finding the lowest free one
-//! costs the same however many nodes there are. Each taken subnet has a record, whether an agent or a kubelet runs its
-//! node.
+//! costs the same however many nodes there are.
+//!
+//! Each taken subnet has a record, whether a Quilt agent or a kubelet runs its node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -43,7 +43,8 @@ const BUILT_IN_BUDGET: Budget = Budget {
 pub struct TenantPolicy {
     /// The limits that differ from the defaults.
     pub budget: Budget,
-    /// The lowest Pod Security level. Each cluster of the tenant has a copy, and admission reads that copy.
+    /// The Pod Security level that all Pods of the tenant must meet at least. The record of each of its clusters has a
+    /// copy, and admission reads that copy.
     pub pod_security_floor: PodSecurityLevel,
 }
 

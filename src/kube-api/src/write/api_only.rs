@@ -1,5 +1,7 @@
-//! Makes a control plane that is [only an API](ApiOnly) behave like a plain kube-apiserver: it starts with the same
-//! objects, and admission follows kube-apiserver's flags and its list of enabled plugins.
+//! Makes a control plane that serves [only the API](ApiOnly), without controllers, behave like a plain kube-apiserver.
+//!
+//! The control plane then starts with the same objects as kube-apiserver, and admission follows kube-apiserver's flags
+//! and its list of enabled plugins.
 
 use std::time::Duration;
 

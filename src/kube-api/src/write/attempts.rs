@@ -1,8 +1,9 @@
 //! [`Attempts`]: the state that one request keeps while its write is planned several times.
 //!
 //! To *plan* a write is to compute its transaction from the current state. Planning is synchronous, so a plan cannot
-//! wait for a webhook. If it lacks the answer of a conversion webhook or of an admission review, it notes the question
-//! and fails. [`Attempts::run`] then fetches the answer and plans again, with the same time, generated names and uids.
+//! wait for a webhook. If a plan lacks the answer of a conversion webhook or of an admission review, it notes the
+//! question and fails. [`Attempts::run`] then fetches the answer and plans again, with the same time, generated names
+//! and uids.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -62,8 +63,8 @@ impl Attempts {
         }
     }
 
-    /// Creates the attempts of a client's request. Only writes with such attempts are submitted to admission webhooks
-    /// and policies.
+    /// Creates the state for a client's request. Only writes whose state was created this way are submitted to
+    /// admission webhooks and policies.
     #[must_use]
     pub fn of_request(writer: &Arc<Writer>, audit_event: PendingEvent, sent: Sent) -> Self {
         Self { audit_event, reviews: RequestReviews::new(sent), ..Self::new(writer) }

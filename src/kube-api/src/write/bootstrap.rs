@@ -1,7 +1,7 @@
 //! Creates the first records of a new control plane, and the objects that every new cluster has.
 //!
-//! Each function here is idempotent, and can run again at any time and on any replica: existing objects are left as
-//! they are.
+//! Each function here is idempotent, and can run again at any time and on any replica. Existing objects are left as
+//! they are, except that `publish_ca` updates the ConfigMaps `kube-root-ca.crt`.
 
 use std::time::Duration;
 
@@ -116,7 +116,7 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
 
     let until = Instant::now() + deadline;
     // If the cluster is already stored, use its record: a replica that has joined or was restored does not know the
-    // address ranges of the first start.
+    // address ranges with which the control plane was first started.
     let view = replica.read(Consistency::Linearizable, deadline).await?;
     let stored = directory::find(&view, &id)?;
     drop(view);
@@ -130,8 +130,8 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
         ..TenantRecord::default()
     });
 
-    // These settings are created only together with the first tenant, so a control plane that predates them keeps
-    // working without them.
+    // The request limits, and the records that turn on budgets and the restriction of node networks, are created only
+    // together with the first tenant. So a control plane that predates them keeps working without them.
     let limits = Settings::key().map(|key| (key, json!(first.limits)));
     let switches = [restriction_key(), enforcement_key()].into_iter().flatten();
     let settings = limits.into_iter().chain(switches.map(|key| (key, json!({})))).collect();

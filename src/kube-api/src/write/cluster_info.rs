@@ -36,8 +36,8 @@ pub(crate) fn kubeconfig(cluster: &str, address: &str, ca_pem: &str) -> String {
     )
 }
 
-/// Sets the address and the current CA in the ConfigMap, unless an administrator has named another server there. In
-/// either case, replaces the signatures in the ConfigMap.
+/// Sets the address and the current CA in the ConfigMap, unless an administrator has replaced the default server,
+/// `PROXY`, with another one. In either case, replaces the signatures in the ConfigMap.
 pub(crate) fn renew(
     map: &mut Value,
     cluster: &str,

@@ -50,8 +50,8 @@ pub fn plan(
         }
     };
 
-    // The control plane stores a placeholder for the APIService of metrics-server. A new APIService of that name
-    // replaces the placeholder if it names a Service.
+    // The control plane stores an APIService without a Service as a placeholder for that of metrics-server. A new
+    // APIService of the same name that does name a Service replaces the placeholder.
     let parts = key.parts();
     if (parts.group, parts.resource) == served::API_SERVICES
         && field::get(&object, &["spec", "service"]).is_some()

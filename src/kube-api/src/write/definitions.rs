@@ -1,5 +1,5 @@
-//! Establishes the CustomResourceDefinitions that are part of a manifest, or of a *restore*, which returns objects to
-//! an earlier state.
+//! Establishes the CustomResourceDefinitions that are part of a *manifest*, a set of objects that a client applies
+//! together, or of a *restore*, which returns objects to an earlier state.
 //!
 //! Normally a controller sets a definition's condition `Established`, but only after the definition is committed. A
 //! manifest or a restore may have objects of the new kind in the same transaction as the definition. So that
@@ -22,7 +22,7 @@ use crate::store::cluster_kinds::{GROUP, RESOURCE};
 use crate::write::metadata;
 
 /// Establishes a definition that is about to be stored. Returns false if nothing changes, or if another definition uses
-/// one of its names, which is left to the controller.
+/// one of its names. The controller handles such a conflict.
 pub fn establish(store: &Store, view: &View, cluster: &str, definition: &mut Value) -> Result<bool, Problem> {
     let group = field::text_or_empty(definition, &["spec", "group"]);
     let is_decided = condition::get(definition, "Established").is_some() || metadata::is_deleting(definition);

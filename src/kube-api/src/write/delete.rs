@@ -186,7 +186,8 @@ fn finalizers_for(propagation: Propagation, default: Dependents, old: &Value) ->
     finalizers
 }
 
-/// Returns the grace period of an object that is being deleted, unless it is zero.
+/// Returns the grace period of an object that is being deleted, or `None` if the period is zero or the object is not
+/// being deleted.
 fn running_grace(object: &Value) -> Option<u64> {
     let seconds = field::int(object, &["metadata", "deletionGracePeriodSeconds"])?;
     u64::try_from(seconds).ok().filter(|seconds| *seconds > 0 && metadata::is_deleting(object))

@@ -1,7 +1,8 @@
 //! [`DeleteOptions`]: the preconditions, grace period and propagation policy of a deletion.
 //!
 //! The options come in the body or as query parameters, and the body wins, as in upstream. Upstream ignores all query
-//! parameters once there is a body, even `dryRun`; here they still apply where the body does not set the same option.
+//! parameters once there is a body, even `dryRun`; here they still apply where the body does not set the same option. A
+//! `dryRun` in either place makes the deletion a dry run.
 
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};

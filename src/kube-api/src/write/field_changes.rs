@@ -24,8 +24,8 @@ pub const MASK: &str = "***";
 
 /// The most characters that are shown of one value or path.
 const CHARACTERS_MAX: usize = 1_000;
-/// A string, or a list without keys, is shown whole up to this size. Beyond it, only the changed lines or items are
-/// shown.
+/// A string, or a list whose items are compared by position, is shown whole up to this size. Beyond it, only the
+/// changed lines or items are shown.
 const WHOLE_BYTES_MAX: usize = 200;
 /// The most changed lines or items that are shown for one string or list.
 const PLACES_MAX: usize = 100;
@@ -402,8 +402,8 @@ fn cut(value: &Value) -> Value {
 
 /// Whether `new` differs from `old` only in that its `managedFields` list keys under `data` instead of `stringData`.
 ///
-/// Release 0.2.0 recorded a manifest as the owner of a Secret's `stringData`. Correcting that alone is not worth a
-/// write.
+/// When quiltd 0.2.0 applied a manifest, it listed a Secret's keys under `stringData` in `managedFields`. Correcting
+/// that alone is not worth a write.
 pub fn only_renames_string_data(kind: &Kind, old: &Value, new: &Value) -> bool {
     let renamed = |secret: &Value| {
         let mut secret = secret.clone();

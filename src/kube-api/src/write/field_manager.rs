@@ -25,8 +25,8 @@ impl<'a> FieldManager<'a> {
     /// Records this manager in `new` as the owner of the fields that differ from `old`.
     pub(crate) fn track(self, kind: &Kind, part: Part, old: Option<&Value>, new: &mut Value, now: &str) {
         let subresource = match part {
-            // `Whole`, a write of the object together with its status, counts as a write of the status: an agent
-            // reports the status of its node together with labels and annotations.
+            // `Whole`, a write of the object together with its status, counts as a write of the status: the Quilt agent
+            // on a node reports the Node's status together with its labels and annotations.
             Part::Status | Part::Whole => "status",
             Part::Main | Part::Approval | Part::EphemeralContainers | Part::Resize | Part::Subresource => {
                 self.subresource

@@ -66,7 +66,7 @@ pub struct Writer {
     pub(crate) conversions: ConversionCache,
     /// The compiled admission webhooks and policies of each cluster.
     configured: Indexes<Configured>,
-    /// Requests that wait for admission webhooks, by cluster.
+    /// Limits how many requests wait for admission webhooks and policies at once.
     in_review: Arc<Pool>,
     pub(crate) turns: Turns,
     unchanged_applies: apply::UnchangedApplies,

@@ -232,8 +232,8 @@ async fn probe_kind(plane: &Plane, kind: &Kind) {
         create_objects(plane, kind).await;
     }
 
-    // Skip this for RBAC kinds: deleting all roles or bindings would remove the user's permission in the middle of that
-    // deletion.
+    // Do not delete the collection of an RBAC kind: deleting all roles or bindings would remove the user's permission
+    // in the middle of that deletion.
     if kind.group != RBAC {
         probe(plane, kind, &user(), Method::DELETE, &own, &Value::Null).await;
     }

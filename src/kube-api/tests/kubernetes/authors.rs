@@ -1,4 +1,5 @@
-//! Tests `/quilt/history`: who changed what, and who may see it.
+//! Tests the endpoint `/quilt/history`, which lists the changes of a cluster's objects with their authors: what it
+//! shows, and to whom.
 
 use std::time::Duration;
 

@@ -19,7 +19,7 @@ use crate::http::request_labels::OTHER_RESOURCE;
 /// The number of tenants that have series of their own. The tenants nearest to a limit are chosen.
 const TENANTS_MAX: usize = 100;
 
-/// The label of each built-in resource, by its group and name in keys.
+/// The label of each built-in resource, by the API group and the resource name that its storage keys have.
 static RESOURCES: LazyLock<HashMap<&str, HashMap<&str, String>>> = LazyLock::new(|| {
     let mut groups: HashMap<_, HashMap<_, _>> = HashMap::new();
     for kind in registry().kinds() {
@@ -45,8 +45,8 @@ impl Ledger {
 }
 
 impl Budgets {
-    /// Registers the current values. While the replica still counts its stored records, as after a start, most metrics
-    /// are missing.
+    /// Registers the current values. While the replica still counts its stored records, as after a start, only
+    /// `quiltd_tenant_budgets_enforced` is registered.
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
         let enforced = ConstGauge::new(i64::from(self.ledger.lock().is_enforced));
         registry.register("quiltd_tenant_budgets_enforced", "Whether the budgets of tenants are enforced", enforced);

@@ -82,15 +82,17 @@ impl Budgets {
         }
     }
 
-    /// Returns the bytes of a cluster with its history, also after the cluster's record was deleted. The result is too
-    /// low while the state is being counted.
+    /// Returns the bytes of a cluster's objects and of their replaced versions, also after the cluster was deleted. The
+    /// result is too low while the state is being counted.
     pub fn cluster_bytes(&self, cluster: &str) -> i64 {
         self.ledger.lock().clusters.get(cluster).map_or(0, |account| account.used.bytes())
     }
 
-    /// Returns how many finished Pods a cluster may keep, or `None` if no budget limits them. The finished Pods of a
-    /// tenant may take half of its budget. A cluster gets what the Pods of the tenant's other clusters leave of this
-    /// half, but at least the half divided by the number of the tenant's clusters.
+    /// Returns how many finished Pods a cluster may keep, or `None` if no budget limits them.
+    ///
+    /// The finished Pods of a tenant may take half of its limit on Pods or on objects, whichever is lower. A cluster
+    /// may keep that half less all Pods of the tenant's other clusters, but at least that half divided by the number of
+    /// the tenant's clusters.
     pub fn finished_pods_share(&self, cluster: &str) -> Option<usize> {
         let ledger = self.ledger.lock();
         // Report no limit while the stored records are still being counted: the tenant's budget may not have been read

@@ -14,9 +14,11 @@ use quilt_values::size::format_size;
 use super::demand::{Demand, SMALL_BYTES};
 use super::ledger::{Amounts, TenantAccount};
 
-/// A spent reserve is full again after this time. The history of a tenant at its budget is kept for as long.
+/// A spent reserve is full again after this time. The history of a tenant at its budget is shortened to the same
+/// duration.
 pub(super) const REFILL_SECS: i64 = 75;
-/// The budget divided by this number is the size of a reserve, and also the room for objects to grow.
+/// The budget divided by this number is the size of a reserve, and also how far small updates may make the tenant's
+/// objects grow beyond the budget. Both have a minimum.
 const SHARE_OF_BUDGET: i64 = 8;
 /// The smallest reserve, which has room for the largest object.
 pub(super) const RESERVE_BYTES_MIN: i64 = 2 << 20;
@@ -90,8 +92,10 @@ impl Overdraft {
         self.baseline = None;
     }
 
-    /// Updates and returns the baseline, from which the sizes of reserves and ceilings are computed. It is at least the
-    /// budget.
+    /// Updates and returns the baseline, from which the sizes of reserves and ceilings are computed.
+    ///
+    /// The baseline is at least `allowed`, the budget's bytes. `live` is the size of the tenant's objects without their
+    /// history.
     fn baseline(&mut self, allowed: i64, live: i64) -> i64 {
         let lowest = self.baseline.unwrap_or(live).min(live);
         *self.baseline.insert(lowest.max(allowed))
@@ -219,7 +223,8 @@ impl TenantAccount {
             }
         }
 
-        // Events that report a refusal are exempt from every limit, so they always draw on their reserve.
+        // Events that report a refusal are exempt from every limit, so they draw on their reserve even if the budget
+        // has room for their bytes.
         let draws = Reserve::ALL.into_iter().zip(demand.draws);
         let draws = draws.filter(|(reserve, bytes)| *bytes > 0 && (shortage.is_some() || *reserve == Reserve::Reports));
         self.overdraft.draw(&draws.collect::<Vec<_>>(), baseline, now).map_err(|retry_after_secs| BudgetRefusal {

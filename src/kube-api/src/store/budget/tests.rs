@@ -1,7 +1,8 @@
 //! Tests the counting of usage and the refusals at a tenant's budget, on a model of the store with a simulated clock.
 //!
-//! A *budget* limits what a tenant stores, and the *ledger* keeps the running count. A *reserve* is a token bucket of
-//! bytes that lets one class of writes go on beyond the budget.
+//! A *budget* limits what a tenant stores, and the *ledger* keeps the running count. The count includes *history*, the
+//! replaced versions of objects, until they are compacted. A *reserve* is a token bucket of bytes that lets one class
+//! of writes go on beyond the budget.
 
 use std::collections::BTreeMap;
 
@@ -240,8 +241,9 @@ fn counts_stop_at_their_limit_with_writes_in_flight() {
     model.commit(&[pod(8)]).expect("not enforced");
 }
 
-/// Every kind of write that is repeated endlessly is refused close to the budget, and the usage stays there however
-/// long the tenant goes on.
+/// Each kind of write is repeated until it is refused, in twelve rounds with a refill of the reserves in between.
+///
+/// With a budget of 1 MiB, the objects stay below 2.5 MiB, and their history below 2 MiB plus one reserve.
 #[test]
 fn no_kind_of_write_grows_without_bound() {
     type Write = fn(usize) -> Op;

@@ -2,7 +2,8 @@
 //!
 //! Writes do not update the index. Each lookup first applies the changes since the previous lookup, from the history of
 //! the state. A *term* is one condition of a selector, the *attribute* is the indexed label or field, and the
-//! *postings* are the names of the objects for each value of the attribute.
+//! *postings* are the names of the objects for each value of the attribute. A *view* is a snapshot of the state at one
+//! revision.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -25,7 +26,8 @@ const BATCH_KEYS: usize = 1024;
 const INLINE_CHANGES_MAX: usize = 1024;
 const INLINE_OBJECTS_MAX: usize = 128;
 
-/// Stands for the value of an object whose stored bytes do not show it. Such objects are candidates of every lookup.
+/// The value hash of an object whose attribute cannot be read directly from its stored bytes. Such objects are
+/// candidates of every lookup.
 const UNKNOWN: ValueHash = 0;
 /// Stands for every value in an index that only records whether objects have the attribute.
 const PRESENT: ValueHash = 1;
@@ -50,7 +52,7 @@ impl IndexSubject {
 pub(super) enum Effort {
     /// The work that fits into a millisecond or two.
     Inline,
-    /// Less than a scan of the resource takes.
+    /// As much work as is still cheaper than scanning all objects of the resource.
     BelowScan,
 }
 
@@ -72,7 +74,7 @@ pub(super) struct AttributeIndex {
     built: RwLock<Option<(Revision, Postings)>>,
     /// The memory of the postings. Requests of other clusters read this number, and must not wait for the lock.
     bytes: AtomicUsize,
-    /// Held during a refresh, so that it is done once for all requests that wait.
+    /// Held during a refresh, so that one refresh serves all requests that wait for it.
     refreshing: tokio::sync::Mutex<()>,
 }
 

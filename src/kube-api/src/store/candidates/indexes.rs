@@ -46,7 +46,8 @@ impl AttributeIndexes {
         self.clusters.lock().values().map(bytes).sum::<usize>() as u64
     }
 
-    /// Returns the index of `subject`, if there is one. This does not count as a use.
+    /// Returns the index of `subject` (a resource and one of its labels or fields), if there is one. This does not
+    /// count as a use.
     pub(super) fn peek(&self, cluster: &str, subject: &IndexSubject) -> Option<Arc<AttributeIndex>> {
         self.clusters.lock().get(cluster)?.get(subject).map(|kept| Arc::clone(&kept.index))
     }

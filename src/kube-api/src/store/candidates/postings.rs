@@ -4,7 +4,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 
-/// The hash of an attribute's value. A collision only causes more candidates, since the caller matches each one.
+/// The hash of an attribute's value. A collision only makes a lookup return needless names, since the caller checks
+/// each object against its selector.
 pub(super) type ValueHash = u32;
 
 /// The memory for each object.
@@ -12,7 +13,8 @@ const OBJECT_BYTES: usize = 24;
 /// The further memory for an object that has the attribute, not counting its name.
 const ENTRY_BYTES: usize = 48;
 
-/// The names of objects by value. A name is the rest of a key after its resource, so names are ordered like keys.
+/// The names of objects by value. A name is the part of an object's storage key that follows the resource (namespace
+/// and object name), so names are ordered like keys.
 #[derive(Default)]
 pub(super) struct Postings {
     /// Each entry is the hash of a value followed by a name, so that a page of one namespace is one range.

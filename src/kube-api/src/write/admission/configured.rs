@@ -1,8 +1,8 @@
 //! [`Configured`]: an index that holds the compiled admission webhooks and policies of a cluster.
 //!
 //! A write is prepared on the state of its replica, which may lack a configuration that the client has just created
-//! through another replica. So each change of a configuration also writes a *marker* record. Every other write has the
-//! precondition (*compare*) that the marker is unchanged, and is prepared again if it has changed.
+//! through another replica. So each change of a configuration also writes a *marker* record. Every write of a client
+//! has the precondition (*compare*) that the marker is unchanged, and is prepared again if it has changed.
 
 use std::sync::Arc;
 

@@ -148,7 +148,7 @@ impl EscalationCheck<'_> {
         let missing = || Status::not_found(Resource { group: GROUP, plural: resource, kind: "" }, role);
         let key = Key::new(&cluster.id, GROUP, resource, role_namespace, role).map_err(|_| missing())?;
         // The role is read from the view and not from the index of committed roles, because the same transaction may
-        // create it, as part of one manifest.
+        // create it, when a client applies a manifest with both the role and its binding.
         let (role, revision) = record(self.view, &key)?.ok_or_else(missing)?;
 
         let mut compares = self.require_permissions(&Rule::list_from_role(&role))?;

@@ -46,7 +46,7 @@ use crate::store::{self, NAMESPACES, StoredObject, records};
 /// The most bytes of other objects that are read only to warn about them.
 const SAMPLE_BYTES_MAX: usize = 16 << 20;
 
-/// Fills in the defaults of a new object and validates it, with those steps of admission that need no cluster.
+/// Fills in the defaults of a new object and validates it, with those steps of admission that need no stored state.
 ///
 /// # Errors
 /// The object is invalid.
@@ -68,8 +68,9 @@ pub(super) fn plan(
     let scrutiny = reviews::for_object(write, view)?;
     let unreviewed = Reviews::default();
 
-    // The control plane itself writes what an agent reports and what a replica maintains. Refusing such a write under
-    // newer validation rules would only leave the object outdated, so it is validated by the oldest rules.
+    // The control plane writes under its own identity what the agent of a node reports, and the objects that replicas
+    // keep up to date. Refusing such a write under newer validation rules would only leave the object outdated, so the
+    // write is validated by the oldest rules.
     let is_own = write.identity.kind == IdentityKind::ControlPlane;
     let request = Request {
         cluster: &write.cluster.id,
@@ -118,8 +119,8 @@ pub(super) fn plan(
     compares.extend(host.claims.compares);
     ops.extend(host.claims.ops);
 
-    // Require that each charged ResourceQuota is unchanged, so that two writers that charge the same quota cannot both
-    // succeed at once, whichever replicas they use.
+    // Require that each ResourceQuota whose usage this write raises (*charges*) is unchanged, so that two writers that
+    // charge the same quota cannot both succeed at once, whichever replicas they use.
     compares.extend(charged.iter().map(|quota| Compare::at(&quota.key, quota.revision)));
     ops.extend(charged.iter().map(|quota| Op::from(put_back(quota))));
 

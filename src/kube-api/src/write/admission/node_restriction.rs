@@ -24,9 +24,9 @@ type Field = &'static [&'static str];
 struct Writable {
     group: &'static str,
     resource: &'static str,
-    /// The fields that it may change by writing the object itself.
+    /// The fields that the kubelet may change by writing the object itself.
     main: &'static [Field],
-    /// The fields that it may change through a subresource, such as `status`.
+    /// The fields that the kubelet may change through a subresource, such as `status`.
     status: &'static [Field],
 }
 

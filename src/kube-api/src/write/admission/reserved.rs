@@ -1,5 +1,7 @@
 //! Protects the fields that only the control plane may write: the `quilt.sh/*` labels and annotations of Nodes, Pods
 //! and Pod templates, and `Workload.status`. Even cluster admins may not change them.
+//!
+//! The one exception is `quilt.sh/application`, which users set themselves.
 
 use quilt_objects::kinds::Kind;
 use quilt_values::field;

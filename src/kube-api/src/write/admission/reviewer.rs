@@ -62,14 +62,14 @@ pub(super) struct ClusterReviewer {
     author: Arc<Author>,
     audit_event: PendingEvent,
     /// Whether the questions come from a controller. A controller's objects are in their [stored form](stored_form):
-    /// without their kind and their encrypted fields.
+    /// without `apiVersion`, `kind` and their encrypted fields.
     is_for_controller: bool,
 }
 
 /// Returns the reviewer for the writes of a controller, or `None` if the cluster has no webhooks and no policies.
 ///
-/// The controller appears as the service account `kube-system/{account}`, or as the user `account` if that name begins
-/// with `system:`.
+/// To webhooks and policies, the controller appears as the service account `kube-system/{account}`, or as the user
+/// `account` if that name begins with `system:`.
 ///
 /// # Errors
 /// The webhooks and policies could not be read.
@@ -491,7 +491,8 @@ impl ClusterReviewer {
         let mut parsed = Vec::<Value>::new();
         let mut bytes = 0;
         for (_, record) in &found {
-            // Each parameter is measured only when another follows, so the usual single parameter is never measured.
+            // The parsed size of a parameter is computed only when another follows, so the usual single parameter is
+            // never measured.
             bytes += parsed.last().map_or(0, |last| document::parsed_bytes(last.to_string().as_bytes()));
             if bytes > PARSED_PARAMETER_BYTES_MAX {
                 return Err(Problem::too_large("the parsed form of the parameters", PARSED_PARAMETER_BYTES_MAX));

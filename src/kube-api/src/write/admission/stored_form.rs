@@ -1,7 +1,7 @@
-//! Converts the objects that controllers write for a review by admission webhooks and policies, and back.
+//! Converts an object that a controller writes to the form that admission webhooks and policies review, and back.
 //!
-//! Controllers work on objects as they are stored: without their kind, and without their encrypted fields. Webhooks and
-//! policies expect both.
+//! Controllers work on objects as they are stored: without `apiVersion` and `kind`, and without their encrypted fields.
+//! Webhooks and policies expect all of these.
 
 use quilt_objects::admission::review::Question;
 use quilt_objects::kinds::Kind;

@@ -34,8 +34,8 @@ impl Turns {
         namespaces.entry((cluster.to_owned(), namespace.to_owned())).or_default();
     }
 
-    /// Waits for the namespace's lock. Returns `None` if `until` passes first, and at once for a namespace without
-    /// quotas.
+    /// Waits for the namespace's lock. Returns `None` if `until` passes first, and at once if no write to a quota of
+    /// the namespace has been noted.
     pub(crate) async fn take(&self, cluster: &str, namespace: &str, until: Instant) -> Option<OwnedMutexGuard<()>> {
         let turn = {
             let namespaces = self.namespaces.lock();

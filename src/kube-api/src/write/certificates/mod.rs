@@ -160,9 +160,9 @@ fn sign(
     let now_secs = write.store().replica.wall_ms() / 1000;
     let wanted_secs = field::int(request, &["spec", "expirationSeconds"]).and_then(|secs| u64::try_from(secs).ok());
 
-    // If the approver's credential is short-lived, the certificate inherits its *bound*: the certificate expires and is
-    // revoked with that credential. Two kinds are exempt: the certificate of a node that joins with a bootstrap token
-    // must outlast the token, and a serving certificate grants no access.
+    // If the credential that makes this write is short-lived, the certificate inherits its *bound*: the certificate
+    // expires and is revoked with that credential. Two kinds of certificate are exempt: the certificate of a node that
+    // joins with a bootstrap token must outlast the token, and a serving certificate grants no access.
     let is_joining = signer == Signer::KubeletClient
         && field::text_or_empty(request, &["spec", "username"]).starts_with(bootstrap_token::USER_PREFIX);
     let bound = write.identity.inherited_bound();

@@ -18,7 +18,8 @@ pub(super) struct ConversionKey {
     pub(super) revision: u64,
     /// The API version that the object was converted to, such as `example.com/v1`.
     pub(super) to: String,
-    /// The revision since which the CustomResourceDefinition has had its spec. Another spec may name another webhook.
+    /// The revision since which the CustomResourceDefinition has had its current spec. It is part of the key because
+    /// another spec may name another webhook.
     pub(super) definition_since: Revision,
 }
 

@@ -79,7 +79,7 @@ impl Hook {
         &self.kind
     }
 
-    /// The name of the definition.
+    /// The name of the CustomResourceDefinition.
     pub(super) fn definition(&self) -> &str {
         &self.version.definition
     }

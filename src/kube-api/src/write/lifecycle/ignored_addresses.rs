@@ -1,6 +1,8 @@
 //! Warns about addresses in Services, Endpoints and EndpointSlices that the Pod network of agents ignores, such as IPv6
-//! or loopback addresses. (A node is run by either a Quilt agent or a kubelet.) The addresses are not refused, because
-//! earlier releases accept them, and nodes with kubelets may use some of them.
+//! or loopback addresses.
+//!
+//! A node is run by either a Quilt *agent* or a kubelet. The addresses are not refused, because earlier releases of
+//! quiltd accept them, and nodes with kubelets may use some of them.
 
 use quilt_objects::admission::warning::Topic;
 use quilt_raft::View;
@@ -15,7 +17,7 @@ use crate::store::cidr::{Ipv4Block, routable};
 use crate::write::ObjectWrite;
 use crate::write::admission::Part;
 
-/// Adds the warning to a client's write, if the cluster has nodes with the Pod network of agents. Refuses nothing.
+/// Adds the warning to a client's write, if at least one agent in the cluster runs the Pod network. Refuses nothing.
 pub(super) fn admit(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -33,8 +35,8 @@ pub(super) fn admit(
     Ok(Claims::default())
 }
 
-/// Returns a warning about the first ignored address, if any. Each of the three kinds has only some of the fields read
-/// here.
+/// Returns a warning about the first ignored address, if any. The object may be a Service, an Endpoints or an
+/// EndpointSlice, so it has only some of the fields read here.
 fn warning(object: &Value) -> Option<String> {
     let external_ips = field::items(object, &["spec", "externalIPs"]).iter();
     let subsets = field::items(object, &["subsets"]).iter();

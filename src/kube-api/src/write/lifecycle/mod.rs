@@ -1,5 +1,6 @@
-//! [`Lifecycle`]: a table of what is special about a kind when its objects are created, updated or deleted. The code
-//! for these three verbs looks a kind up with [`for_kind`], and has no special cases for kinds itself.
+//! [`Lifecycle`]: a table of what is special about a kind when its objects are created, updated or deleted.
+//!
+//! The code for these three verbs looks a kind up with [`for_kind`].
 
 mod definitions;
 mod ignored_addresses;
@@ -38,7 +39,8 @@ pub(crate) struct Lifecycle {
     pub(crate) is_removable: fn(&Value) -> bool,
     /// `details.kind` in the response to a deletion; the plural if empty.
     pub(crate) removed_kind: &'static str,
-    /// Allocates the addresses and ports that the object needs, and releases those that it no longer needs.
+    /// Allocates the addresses and ports that the object needs, and releases those that it no longer needs. Some kinds
+    /// use this step for other checks and changes that need the stored state.
     pub(crate) allocate: Allocate,
     /// Runs the steps of admission that depend on the author of the write. `old` is `None` for a new object.
     pub admit: Admit,

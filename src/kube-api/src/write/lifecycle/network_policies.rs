@@ -1,4 +1,5 @@
-//! Warns the author of a NetworkPolicy about nodes that do not enforce it.
+//! Warns the author of a NetworkPolicy about nodes that do not enforce it. A node is run by either a Quilt *agent* or a
+//! kubelet, and only the agents are checked.
 
 use quilt_objects::admission::warning::Topic;
 use quilt_raft::View;

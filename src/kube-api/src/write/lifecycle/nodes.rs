@@ -1,8 +1,9 @@
 //! The lifecycle of Nodes.
 //!
-//! The node of an agent has three internal records beside its Node object: for the agent's token, the node's name and
-//! its Pod subnet. Deleting the Node, through the Kubernetes API or the Quilt API, deletes these records in the same
-//! transaction. Uncordoning a Node also removes the taint with which the control plane drains it.
+//! A node is run by either a Quilt *agent* or a kubelet. The node of an agent has three internal records beside its
+//! Node object: for the agent's token, the node's name and its Pod subnet. Deleting the Node, through the Kubernetes
+//! API or the Quilt API, deletes these records in the same transaction. Uncordoning a Node also removes the taint with
+//! which the control plane drains it.
 
 use quilt_proto::{Compare, Op};
 use quilt_raft::View;

@@ -1,4 +1,5 @@
-//! Allocates `spec.podCIDR` for Nodes that no agent has registered, such as those of kubelets.
+//! Allocates `spec.podCIDR` for Nodes that no Quilt agent (this project's alternative to the kubelet) has registered,
+//! such as those of kubelets.
 //!
 //! The cluster's Pod range is divided into numbered subnets, and each subnet in use has an internal record; the subnets
 //! of agents have such records too. A subnet's record is created in the transaction that writes `spec.podCIDR`, and
@@ -84,7 +85,8 @@ pub(super) fn admit(
     Ok(Claims::default())
 }
 
-/// Gives a Node without a subnet the one that it asks for, or else a free one. If none is free, the Node stays without.
+/// Gives a Node without a subnet the one that it asks for, or else a free one. If none is free, the Node gets no
+/// subnet.
 pub(super) fn allocate(
     context: &AllocationContext<'_>,
     old: Option<&Value>,

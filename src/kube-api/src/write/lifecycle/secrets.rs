@@ -32,7 +32,8 @@ const TOKEN_ID: [&str; 3] = ["metadata", "annotations", SERVICE_ACCOUNT_TOKEN_ID
 const BOOTSTRAP_KEYS: [&str; 5] =
     ["token-id", "token-secret", "expiration", "usage-bootstrap-authentication", "auth-extra-groups"];
 
-/// Records the writer's bound in a new or changed token. Only a writer without a bound can remove a bound.
+/// Records the bound of the writer's credential in an annotation of a Secret whose token is new or changed. Only a
+/// writer without a bound can remove a bound.
 #[expect(clippy::unnecessary_wraps, reason = "the signature of `Lifecycle::admit`")]
 pub(super) fn admit(
     write: &ObjectWrite<'_>,

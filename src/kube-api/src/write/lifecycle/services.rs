@@ -274,7 +274,7 @@ fn fill_ports_and_balancer(
         fill_node_ports(context, service, &kind, &mut taken)?;
     }
 
-    // Another controller is responsible for a Service with a class.
+    // Another controller is responsible for a Service with a `loadBalancerClass`.
     let is_ours = field::text_or_empty(service, &["spec", "loadBalancerClass"]).is_empty()
         && context.writer.store.api_only.is_none();
     let is_pending = field::items(service, &["status", "loadBalancer", "ingress"]).is_empty();
@@ -308,7 +308,8 @@ fn set_cluster_ip(service: &mut Value, ip: &str) {
     field::set(service, &["spec", "clusterIP"], ip);
 }
 
-/// Whether load balancers get the addresses of nodes from a controller, instead of an address from the pool.
+/// Whether load balancers get the addresses of nodes from a controller, instead of an address from the pool. That is so
+/// if at least one node is run by a Quilt agent that carries the traffic of Services.
 fn nodes_carry_load_balancers(context: &AllocationContext<'_>) -> Result<bool, Problem> {
     Ok(agent_networks::count(&context.writer.store, context.view, &context.cluster.id)?.0 > 0)
 }

@@ -1,4 +1,4 @@
-//! The rules for writing a Workload of the Quilt API.
+//! The rules for writing a Workload, the Quilt API's kind for a set of identical Pods (its replicas).
 //!
 //! An annotation records when the Workload's spec last changed. The Workload's status lists one entry, called a *slot*,
 //! for each replica. So a spec is refused if the object would be too large to store with all of its slots.
