@@ -1,5 +1,12 @@
-//! The pools that any request can use. A pool is a resource that tenants share: each tenant has a `share` of its own,
-//! and takes anything beyond that from the `common` part.
+//! The names and sizes of the pools that any request can use. A *pool* is a limited resource that tenants share, such
+//! as memory or threads.
+//!
+//! Each tenant has a `share` of its own, and takes anything beyond that from the `common` part. The `reserve` is kept
+//! for the operators of the control plane and for the heartbeats of nodes, and `total` is the size of the whole pool.
+//! `holds` and `beyond` are texts for the manual: what the pool holds, and what happens to a tenant that gets no more.
+//!
+//! *Long work* is work, such as parsing a large body, that would delay other requests on a thread that serves
+//! connections. It runs on separate *worker* threads.
 //!
 //! The sizes are given for a replica with two cores and 2 GiB.
 
@@ -53,8 +60,10 @@ pub(crate) const QUICK_WORKERS: PoolSpec = PoolSpec {
     ..WORKERS
 };
 
-/// Each unit of this pool, and of the pools of worker threads, is a blocking thread of Tokio. So together they have to
-/// stay far below the 512 blocking threads of a runtime.
+/// Long work that pauses, so that other work can run, keeps its thread. This pool limits such threads.
+///
+/// Each unit of this pool, and of the two pools of workers, is a blocking thread of Tokio. So the three pools together
+/// have to stay far below the 512 blocking threads of a runtime.
 pub(crate) const PAUSED: PoolSpec = PoolSpec {
     name: "paused_work",
     holds: "threads of long work that lets other work go first",

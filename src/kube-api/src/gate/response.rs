@@ -82,7 +82,7 @@ pub(super) async fn wait_for_room(allowance: Arc<Allowance>, since: Instant) -> 
     gate.responses.take_until(&allowance.holder(), bytes, timeout).await
 }
 
-/// Takes over the response of a request that has ended, and counts its body against the tenant.
+/// Takes over the response that the handler of a request has returned, and counts its body against the tenant.
 ///
 /// # Errors
 /// The tenant has no room for the response, and the request has changed nothing.
@@ -159,7 +159,7 @@ fn produce_chunks(allowance: Arc<Allowance>, body: Body) -> impl Stream<Item = R
 struct CountedBody {
     body: Body,
     allowance: Arc<Allowance>,
-    /// The claim for the bytes that the body had in memory when its request ended, and has not passed on yet.
+    /// The claim for the bytes that the body had in memory when the handler returned it, and has not passed on yet.
     kept: Claim,
     may_pause: bool,
     pause: Option<BoxFuture<'static, Result<Claim, Full>>>,

@@ -16,7 +16,8 @@ use tokio::task::block_in_place;
 
 use super::Gate;
 
-/// Paused work goes on after this time even without a turn, because it may hold a lock that the running work waits for.
+/// Work that has given up its turn goes on after this time even if it has not got a turn again, because it may hold a
+/// lock that the running work waits for.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long to block in `block_in_place`, so that another thread has time to take over this thread's tasks. If the call
 /// returns before that, Tokio gives the tasks back to this thread.
@@ -113,7 +114,7 @@ fn overdraw_worker(gate: &Gate, holder: &Holder) -> Claim {
     worker
 }
 
-/// Waits for a future that needs no runtime.
+/// Waits for a future that needs no runtime. Returns `None` if the future is not ready within `timeout`.
 fn block_on<T>(future: impl Future<Output = T>, timeout: Duration) -> Option<T> {
     let until = Instant::now() + timeout;
     let waker = Waker::from(Arc::new(Unparker(std::thread::current())));

@@ -23,13 +23,16 @@ use crate::http::problem::Problem;
 use crate::kubernetes::cluster_request::ClusterRequest;
 
 const COMMANDS_DEFAULT: usize = 20;
-/// The most changes that a list shows for one command.
+/// The most changes that a list of commands shows for one command.
 const CHANGES_MAX: usize = 10;
-/// A list is made from at most this many of the newest writes, and a command with more writes cannot be undone.
+/// A list of commands is made from at most this many of the newest writes, and a command with more writes cannot be
+/// undone.
 const WRITES_MAX: usize = 50_000;
-/// The limit on the work for one list of commands, counted in parsed bytes. The list has no next page, so a few large
-/// objects must not use up this limit and hide older commands. To prevent that, the versions of large objects are no
-/// longer compared once the smaller limit `WORK_MAX` is reached.
+/// The limit on the work for one list of commands, counted in parsed bytes.
+///
+/// The list has no next page, so a few large objects must not use up this limit and hide older commands. To prevent
+/// that, the list no longer compares the old and the new version of a large object, to show its changed fields, once
+/// the smaller limit `WORK_MAX` is reached.
 const LIST_WORK_MAX: usize = 4 * WORK_MAX;
 
 fn describe_command(id: Revision, change: &Change) -> Command {

@@ -1,4 +1,5 @@
-//! Finds a kind by any of the names that kubectl accepts, for the `resource` of a request for the history or a restore.
+//! Finds a kind by any of the names that kubectl accepts, such as `deploy`. Requests that read a cluster's history of
+//! changes, or restore objects, send such a name in their parameter `resource`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

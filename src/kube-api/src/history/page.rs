@@ -1,8 +1,8 @@
 //! Reads one page of a cluster's history, from the newest change backwards.
 //!
-//! A query for one object follows that object's versions. Any other query scans the rows of the history and filters
-//! them by key and user, so that only the objects that may be shown are parsed. The *floor* is the oldest revision that
-//! the history still has.
+//! A query for one object follows that object's versions. Any other query scans the *rows* of the history, one for each
+//! change, and filters them by key and user, so that only the objects that may be shown are parsed. The *floor* is the
+//! oldest revision that the history still has.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ const PARSED_BYTES_PER_WORK: usize = 16;
 /// common.
 const COMPARED_BYTES_MAX: usize = 64 << 20;
 
-/// The user that is shown for changes without one, such as an expiry.
+/// The user that is shown for a change that no user has made, such as the deletion of an expired object.
 const CONTROL_PLANE: &str = "system:control-plane";
 /// Programs write these resources all the time, so their changes are shown only if the query names them.
 pub(super) const NOISY: [(&str, &str); 2] = [("", "events"), ("coordination.k8s.io", "leases")];
@@ -264,8 +264,8 @@ impl<'a> ChangeReader<'a> {
             return self.may_list(key, revision, change);
         }
 
-        // The system's changes are hidden, with one exception: custom resources that were deleted with their
-        // definition. Nothing else in their namespace would show that they are gone.
+        // Changes by the control plane, its controllers and nodes are hidden, with one exception: custom resources that
+        // were deleted with their definition. Nothing else in their namespace would show that they are gone.
         Ok(change.kind() == ChangeKind::Delete
             && registry().stored(parts.group, parts.resource).is_none()
             && self.may_list(key, revision, change)?

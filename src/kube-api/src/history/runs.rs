@@ -1,8 +1,9 @@
-//! Groups the writes of each author into *commands*, such as one run of kubectl or one Helm upgrade (decision 66).
+//! Groups the writes of each author into *commands*, such as one run of kubectl or one Helm upgrade. An *author* is a
+//! user together with the program that the user ran, and its session id.
 //!
 //! A program that sends a session id, as kubectl does, has one command for each session. Helm's commands are recognised
 //! by the records that it keeps of its releases. The command of any other program ends when that program pauses, or
-//! writes the same object again.
+//! writes the same object again. Decision 66 in `docs/decisions/` gives the reasons.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -16,7 +17,8 @@ use serde::Deserialize;
 use super::restore::is_side_effect;
 use crate::access::author::Author;
 
-/// A pause of this length ends the command of a program that sends no session id.
+/// A pause of this length ends the command of a program that sends no session id, unless Helm is still at work on a
+/// release in that command.
 const PAUSE_MS: u64 = 5_000;
 /// A pause of this length ends any command.
 const PAUSE_MAX_MS: u64 = 1_800_000;

@@ -113,7 +113,7 @@ impl<'a> CommonParts<'a> {
         Ok(())
     }
 
-    /// Moves the parts from a `whole` version to the placeholders in `object`.
+    /// Moves the common parts from `whole`, a version that was parsed in full, to the placeholders in `object`.
     pub(super) fn put_back(&self, object: &mut Value, whole: &mut Value) {
         for (name, part) in &self.0 {
             let Some((place, member)) = object.get_mut(name).zip(whole.get_mut(name)) else { continue };

@@ -1,4 +1,4 @@
-//! Headers that both the Kubernetes API and the Quilt API add to their responses.
+//! Headers that both the Kubernetes API and the Quilt API, quiltd's own REST API, add to their responses.
 
 use http::header::WARNING;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};

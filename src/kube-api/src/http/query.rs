@@ -131,7 +131,7 @@ pub(crate) enum ReadAt {
 pub(crate) struct ListOptions {
     pub(crate) label_selector: String,
     pub(crate) field_selector: String,
-    /// 0 means no limit.
+    /// The most objects in one page of the list. 0 means no limit.
     pub(crate) limit: u64,
     pub(crate) continue_token: Option<String>,
     pub(crate) read_at: ReadAt,
@@ -216,7 +216,8 @@ impl ListOptions {
     }
 }
 
-/// The longest `timeoutSeconds` of a watch. A client could otherwise name a time that overflows the clock.
+/// The longest `timeoutSeconds` of a watch. A larger value is reduced to this one, because a client could otherwise
+/// name a time that overflows the clock.
 const WATCH_SECS_MAX: u64 = 86_400;
 
 /// What a watch starts with.
@@ -228,7 +229,8 @@ pub(crate) enum WatchStart {
         /// Whether a bookmark marks the end of the initial state.
         mark_end: bool,
     },
-    /// Every change after this revision.
+    /// Every change after this revision, without the current state. `After(0)` means every change from now on, not from
+    /// the beginning of the history.
     After(u64),
 }
 
@@ -238,6 +240,8 @@ pub(crate) struct WatchOptions {
     pub list: ListOptions,
     pub start: WatchStart,
     pub(crate) bookmarks: bool,
+    /// How long the watch lasts. `None` if `timeoutSeconds` is absent or 0: the code that serves the watch then chooses
+    /// a random time between 30 and 60 minutes.
     pub timeout: Option<Duration>,
 }
 
@@ -272,7 +276,7 @@ impl WatchOptions {
         let start = match (send_initial_events, version) {
             (Some(true), _) => WatchStart::State { at, mark_end: bookmarks },
             (_, None | Some(0)) if send_initial_events.is_none() => WatchStart::State { at, mark_end: false },
-            // Without initial events and without a version: every change from now on.
+            // The client wants no initial events. Without a version, this is `After(0)`: every change from now on.
             (_, version) => WatchStart::After(version.unwrap_or(0)),
         };
 

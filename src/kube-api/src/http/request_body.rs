@@ -39,7 +39,7 @@ pub(crate) const BODIES: PoolSpec = PoolSpec {
 pub struct BodyLimits {
     /// Longest time between two parts of a body.
     pub pause: Duration,
-    /// Longest time for the whole of a short body.
+    /// Longest time for the whole body. A second is added for each 128 KiB that have arrived.
     pub whole: Duration,
     /// The size of the common part of the pool of bodies, which tenants use beyond their own shares. The other parts of
     /// the pool are scaled with it.
@@ -77,8 +77,8 @@ impl BodyReader {
         Self { limits, pool: pools.open(PoolSpec { size, ..BODIES }) }
     }
 
-    /// Receives a body of at most `bytes_max`. Its memory counts against `holder` until the last clone of the result is
-    /// dropped.
+    /// Receives a body of at most `bytes_max`. Its memory counts against `holder`, usually the sender's tenant, until
+    /// the last clone of the result is dropped.
     pub(crate) async fn read(&self, mut body: Body, bytes_max: usize, holder: &Holder) -> Result<Bytes, BodyError> {
         let _stage = Stage::Receive.enter();
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);

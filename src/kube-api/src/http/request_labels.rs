@@ -14,7 +14,8 @@ const METHODS: [&str; 7] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OP
 /// The labels of one request. For the Kubernetes API, they are the labels that kube-apiserver uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct RequestLabels {
-    /// The group of routes in the Quilt API: `agent`, `admin` or `tenant`. `None` for the Kubernetes API.
+    /// The group of routes in the Quilt API, quiltd's own REST API: `agent`, `admin` or `tenant`. `None` for the
+    /// Kubernetes API.
     pub(crate) routes: Option<&'static str>,
     pub(crate) verb: &'static str,
     group: &'static str,

@@ -1,5 +1,5 @@
-//! [`RequestMetrics`]: counts and times the requests of the Kubernetes API and the Quilt API. Also logs the end of each
-//! request, and where a slow request has spent its time.
+//! [`RequestMetrics`]: counts and times the requests of the Kubernetes API and of quiltd's own Quilt API. Also logs the
+//! end of each request, and where a slow request has spent its time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -296,8 +296,8 @@ impl Drop for MeasuredRequest {
 
         let is_observer =
             ["/api/admin/", "/api/console/", "/readyz"].iter().any(|path| self.uri.path().starts_with(path));
-        // Leave the heartbeats of agents out of the console's charts. The replica delays heartbeats on purpose, to
-        // process them in batches, and that delay would look like a spike of latency every ten seconds.
+        // Leave the heartbeats of node agents out of the web console's charts. The replica delays heartbeats on
+        // purpose, to process them in batches, and that delay would look like a spike of latency every ten seconds.
         let is_heartbeat = labels.routes.is_some() && self.uri.path().ends_with("/heartbeat");
         if !is_observer && !is_heartbeat && !labels.is_long_running() {
             metrics.add_traffic(self.code, took);

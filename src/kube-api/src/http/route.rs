@@ -9,7 +9,8 @@ use crate::http::problem::Problem;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// The id of the cluster. `None` for root paths, which address the built-in cluster.
+    /// The id of the cluster. `None` for root paths, which address the *built-in cluster*, the one that every control
+    /// plane has besides the clusters of its tenants.
     pub cluster: Option<String>,
     pub target: Target,
 }

@@ -34,9 +34,11 @@ fn read_bundle(authorities: &[Vec<u8>]) -> Result<CaBundle, String> {
     Ok(CaBundle { own, signed })
 }
 
-/// A CA bundle, which accepts the server certificates that it has signed. Like Go, and unlike rustls, it accepts two
-/// more kinds of server certificate. One is a certificate that is itself in the bundle, whoever has signed it. The
-/// other is a certificate that is marked as a CA, as `openssl req -x509` does by default.
+/// A CA bundle, which accepts the server certificates that it has signed.
+///
+/// Like Go, and unlike rustls, it accepts two more kinds of server certificate. One is a certificate that is itself in
+/// the bundle, whoever has signed it. The other is a certificate that a CA of the bundle has signed, but that is itself
+/// marked as a CA, as `openssl req -x509` does by default.
 #[derive(Debug)]
 struct CaBundle {
     /// The certificates in the bundle.

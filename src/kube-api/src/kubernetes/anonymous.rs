@@ -3,8 +3,9 @@
 //! They can reach only what a client needs before it has a credential: the ConfigMap `cluster-info`, and the OpenID
 //! documents with which other services verify tokens. For these paths, RBAC decides for the user `system:anonymous`.
 //!
-//! No role binding gives them access to any other path. That includes a binding from an earlier release of quiltd,
-//! which refused all requests without a credential. Every refusal is the same 401, whether the cluster exists or not.
+//! No role binding gives them access to any other path. Earlier releases of quiltd refused all requests without a
+//! credential, so a cluster may have a binding for that user that has never had an effect. Such a binding opens no
+//! other path either. Every refusal is the same 401, whether the cluster exists or not.
 
 use axum::body::Body;
 use http::header::HOST;

@@ -56,7 +56,7 @@ pub(crate) struct ClusterRequest {
     /// The sender and the cluster, once the request has been authorized. A write can rely on this authorization even if
     /// it was decided on an old view, because the write's transaction requires that the credential has not changed.
     pub(crate) authorized: Option<Arc<Authorized>>,
-    /// How long the request may wait for the replicas.
+    /// How long the request may wait for the Raft leader, or for this replica to catch up.
     pub(crate) deadline: Duration,
     /// The connection, if the client asks to upgrade it to another protocol.
     pub(crate) upgrade: Option<OnUpgrade>,

@@ -70,8 +70,10 @@ pub struct ApiOptions {
     pub parsers: Option<Handle>,
     /// The addresses at which webhooks may be called, besides the Pods of the built-in cluster.
     pub webhook_allow: Vec<WebhookAllow>,
-    /// The networks in which a replica may connect to nodes. If this is empty, a new control plane reaches only the
-    /// nodes of the built-in cluster.
+    /// The networks in which a replica may connect to nodes.
+    ///
+    /// If this is empty, a control plane on several hosts reaches only the nodes of the built-in cluster. A control
+    /// plane that was created by a release of quiltd without this restriction also reaches the nodes of tenants.
     pub node_allow: Vec<ipnet::IpNet>,
     /// External services that issue or review tokens.
     pub external: Option<Arc<ExternalLogins>>,

@@ -1,8 +1,10 @@
 //! Adapts an earlier version of an object to the cluster as it is now, before a restore writes it.
 //!
-//! Some fields must not come back as they were, because controllers and nodes have decided them: addresses, the node of
-//! a Pod, the binding of a volume, the status. A *claim* is a PersistentVolumeClaim, and a *directory* is a
-//! PersistentVolume of the built-in driver, which lies on one node.
+//! A *restore* writes earlier versions of Kubernetes objects, from the history of a cluster or from a backup, into a
+//! cluster. Some fields must not come back as they were, because controllers and nodes have decided them: addresses,
+//! the node of a Pod, the binding of a volume, the status. A *claim* is a PersistentVolumeClaim, and a *directory* is a
+//! PersistentVolume of quiltd's built-in volume driver, whose data is in a directory on one node. A *clone* is a
+//! cluster that is filled with the objects of another cluster.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -49,7 +51,7 @@ const COUNTERS: [&str; 3] =
 /// Annotations that are messages between users and the node of a claim, such as a request for a backup. A restore never
 /// resets them to their earlier values.
 const MESSAGES: [&str; 3] = [REQUEST, STATUS, USED];
-/// The metadata that does not count as written by users.
+/// The fields of `metadata` that do not count as written by users.
 const OWN_METADATA: [&str; 6] =
     ["creationTimestamp", "finalizers", "generation", "managedFields", "resourceVersion", "uid"];
 

@@ -1,5 +1,11 @@
-//! [`Draft`]: the transaction of a restore while it is built. Objects are added one by one, and each is planned on a
-//! view that includes the writes before it.
+//! [`Draft`]: the transaction of a restore while it is built.
+//!
+//! A *restore* writes earlier versions of Kubernetes objects, from the history of a cluster or from a backup, into a
+//! cluster. The objects are added to the draft one by one. The write of each is computed on a view of the state that
+//! includes the writes added before it.
+//!
+//! A transaction consists of *operations*, which put or delete keys, and *compares*, the preconditions that must hold
+//! when it commits.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -89,8 +95,8 @@ impl Draft {
         self.add(vec![Compare::at(key, revision)], Vec::new())
     }
 
-    /// Returns the kind with which to write an object: in the object's own version if that is served, or else in
-    /// another.
+    /// Returns the kind with which to write an object: in the object's own API version if that is served, or else in
+    /// another served version.
     pub(super) fn kind(&mut self, key: &Key, object: &Value) -> Result<CustomKind, Problem> {
         let (group, plural) = resource_of(key);
         let (_, version) = split_api_version(field::text_or_empty(object, &["apiVersion"]));

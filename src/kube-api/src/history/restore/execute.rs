@@ -350,15 +350,16 @@ async fn attempt(
         author = if task.switches.is_empty() {
             author::format_for_restore(&author, program, &request.headers, &plan.report.id)
         } else {
-            // The history records a switch as a part of the client's command that has prepared the volumes, and not as
-            // a restore of its own.
+            // A client prepares the new volumes before it asks for a switch. The history records the switch as a part
+            // of that same command, and not as a restore of its own.
             author::of_request(author, &request.headers)
         };
     }
     commit(request, &view, author, plan, is_large).await
 }
 
-/// Commits the plan's transaction, or stages the plan if it `is_large`. Returns `None` if a compare has failed.
+/// Commits the plan's transaction, or stages the plan if it `is_large`. Returns `None` if a precondition of the
+/// transaction has failed.
 async fn commit(
     request: &ClusterRequest,
     view: &View,

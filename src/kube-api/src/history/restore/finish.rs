@@ -1,8 +1,9 @@
 //! The leader's loop that finishes staged restores.
 //!
-//! A restore that is too large for one transaction is *staged*: its steps, one for each object, are stored in records
-//! called *pieces*. Each transaction here writes a batch of steps together with the progress, so any later leader can
-//! continue.
+//! A *restore* writes earlier versions of Kubernetes objects, from the history of a cluster or from a backup, into a
+//! cluster. A restore that is too large for one transaction is *staged*: its steps, one for each object, are stored in
+//! records called *pieces*. Each transaction here writes a batch of steps together with the progress, so any later
+//! leader can continue.
 //!
 //! The steps have passed admission already. If another client has written an object since, that write stays and the
 //! step is skipped.
@@ -34,7 +35,8 @@ use crate::write::admission::configured;
 use crate::write::{Attempts, ObjectWrite, Writer, metadata};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The pieces of a restore that has not begun after this time are deleted.
+/// Pieces count as abandoned, and are deleted, if their staging began this long ago and no restore is running in their
+/// cluster.
 const STAGING_MS: u64 = 300_000;
 const NOTES_MAX: usize = 50;
 /// The planning of a batch yields its thread to other tasks after this time.
@@ -65,7 +67,8 @@ pub struct Finisher {
 }
 
 impl Finisher {
-    /// Writes batches for ever. No tenant waits for the batch of another.
+    /// Writes batches for ever. The batches of several tenants are written at the same time, up to the limit of
+    /// `BatchTurns`, so that one slow batch does not hold up the other tenants.
     async fn finish_restores(&mut self, writer: &Arc<Writer>) {
         let mut turns = BatchTurns::default();
         let mut batches = FuturesUnordered::new();
@@ -92,8 +95,8 @@ impl Finisher {
                 }
                 Some((tenant, id, outcome)) = batches.next() => {
                     turns.end_turn(&tenant);
-                    // Queue the cluster's next batch, unless this one failed or proposed nothing. The cluster then
-                    // waits for the next check.
+                    // Queue the cluster's next batch. If this batch failed or proposed nothing, the cluster waits for
+                    // the next check instead.
                     let has_proposed = self.note_outcome(&id, outcome);
                     if has_proposed {
                         turns.add_cluster(&tenant, &id);
@@ -159,7 +162,7 @@ impl Finisher {
     }
 }
 
-/// Runs [`advance_cluster`] on the cluster's worker threads.
+/// Runs [`advance_cluster`] on a thread for long work, which counts against the cluster's tenant.
 async fn write_batch(writer: &Arc<Writer>, cluster: Cluster, now_ms: u64) -> Result<bool, Problem> {
     let place = writer.store.parsers.place(Some(&cluster.id), usize::MAX);
     place.run(Box::pin(advance_cluster(Arc::clone(writer), cluster, now_ms))).await.unwrap_or(Ok(false))

@@ -1,9 +1,9 @@
 //! The routes `/quilt/restore` and `/quilt/export`.
 //!
-//! An undo of earlier writes, a restore from a backup and a clone of a cluster are all the same request, with different
-//! *sources*: the cluster's history, or objects that the client sends. The request selects objects in its source, and
-//! writes them at new revisions, with the same authorization and admission as if its caller had written them (decision
-//! 59).
+//! An undo of earlier writes, a restore from a backup and a copy of one cluster into another are all the same request,
+//! with different *sources*: the cluster's history, or objects that the client sends. The request selects objects in
+//! its source, and writes them at new revisions, with the same authorization and admission as if its caller had written
+//! them. Decision 59 in `docs/decisions/` gives the reasons.
 //!
 //! Read the modules in the order of a request: `execute` parses it, `select` or `undo` chooses the objects, and `plan`
 //! builds the transaction. A restore that is too large for one transaction is stored by `staged`, and the leader
@@ -54,9 +54,9 @@ use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::render::{self, respond_value};
 use crate::write::admission::reviews::InProgress;
 
-/// The largest body from a caller who may not send objects.
+/// The largest request body from a caller who lacks the permission to send objects as the source of a restore.
 const SMALL_BYTES_MAX: usize = 64 << 10;
-/// The most entries in the `incomplete` of a report.
+/// The most entries in the field `incomplete` of a restore's report, which lists what was not restored.
 const INCOMPLETE_MAX: usize = 100;
 
 pub(crate) async fn serve(

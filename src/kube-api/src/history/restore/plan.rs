@@ -6,6 +6,9 @@
 //!
 //! Two restores are special: an *undo* takes back a *command*, such as one run of kubectl, and a *switch* gives a
 //! PersistentVolumeClaim (*claim*) another volume.
+//!
+//! An object *waits* if its admission webhook cannot be called until this restore has brought back the webhook's
+//! server. The restore skips such an object, and the client restores it with a second request.
 
 mod delete;
 mod object;
@@ -83,7 +86,8 @@ pub(super) struct RestorePlan {
     /// The same writes as in `draft`, one step for each object. They are used if the writes are too many for one
     /// transaction.
     pub(super) steps: Vec<Step>,
-    /// Whether a claim gets another volume. Such a switch has no steps, since it has to be one transaction.
+    /// Whether a claim gets another volume. The writes of a switch are not in `steps`, since a switch has to be one
+    /// transaction.
     pub(super) has_switch: bool,
     /// The preconditions that the records which grant the caller's permissions are unchanged at the commit.
     pub(super) grants: Compares,
@@ -92,8 +96,10 @@ pub(super) struct RestorePlan {
     pub(super) digest: hmac::Context,
 }
 
-/// Plans a restore. If the request has `defer`, objects are refused only because their webhooks are down, and the
-/// restore brings those webhooks back, then the restore is planned a second time without the refused objects.
+/// Plans a restore.
+///
+/// The restore is planned a second time, without the refused objects, if three conditions hold: the request has the
+/// option `defer`, every refusal was caused by a webhook that is down, and the restore brings those webhooks back.
 pub(super) fn plan(task: &RestoreTask, view: &View, authorized: &Authorized) -> Result<RestorePlan, Problem> {
     let first = plan_without(task, view, authorized, WaitingObjects::default())?;
     if !task.defer || first.waiting.refused == 0 || first.waiting.refused < first.plan.refused {
@@ -230,7 +236,8 @@ struct Planner<'a> {
     refused: HashSet<Key>,
     /// The Pods that use each claim, keyed by namespace, and read on first use.
     claim_users: HashMap<String, ClaimUsers>,
-    /// The uids that are taken. No two objects may get the same one, as they could after an export was edited.
+    /// The uids that are taken. Objects that a client sends may repeat a uid, for example if the user has copied an
+    /// object in an export, but no two objects may get the same uid.
     uids: HashSet<String>,
     /// The notes about the object that is being planned.
     notes: Vec<Note>,

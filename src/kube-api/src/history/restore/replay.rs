@@ -3,7 +3,8 @@
 //! Like a rebase in Git, it starts from the version before the writes that are *left out*, and applies all other writes
 //! again with a three-way merge. A later write that cannot be applied is a *conflict*.
 //!
-//! A *step* is a run of consecutive writes that are applied again as one. A *claim* is a PersistentVolumeClaim.
+//! A *step* is a run of consecutive writes that are applied again as one. A *claim* is a PersistentVolumeClaim. A
+//! *restore* is a request that has written earlier versions of objects back, such as an earlier undo.
 
 use std::rc::Rc;
 
@@ -220,8 +221,8 @@ fn replay_steps(versions: &VersionReader<'_>, after: Revision, steps: &[ReplaySt
     Ok(replayed)
 }
 
-/// Returns the write of a step that has caused the conflict `what`. `own` is the object before the step, if several
-/// controllers may have written in it.
+/// Returns the write of a step that has caused the conflict `what`. `own` is the replayed object before the step, and
+/// is given only if the step may hold the writes of several controllers.
 fn find_culprit<'a>(
     versions: &VersionReader<'_>,
     step: &ReplayStep<'a>,

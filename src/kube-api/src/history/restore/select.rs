@@ -327,8 +327,9 @@ impl<'a> Selection<'a> {
     fn add_dependents(&mut self, target: &View) -> Result<(), Problem> {
         let mut open = Vec::new();
         for key in self.objects.keys() {
-            // With `only`, also follow owners that exist: such a request is the second part of a restore, whose first
-            // part has created the owners again.
+            // If the scope has `only`, also follow owners that exist. Such a request restores the objects that an
+            // earlier request has skipped because their webhook was down, and that request has created the owners
+            // again.
             if !self.scope.only.is_empty() || is_gone(target, key)? {
                 open.push(key.clone());
             }
@@ -399,7 +400,7 @@ impl<'a> Selection<'a> {
     /// definition, its Namespace and its owners, so that garbage collection never finds an owner missing.
     ///
     /// Among the objects that are ready, those that must [follow at once](follows_at_once) come first, and then the
-    /// rank of the kind decides.
+    /// fixed order of kinds in `rules::rank` decides.
     pub(super) fn into_ordered(self) -> Vec<(Key, ObjectContent)> {
         let mut objects: Vec<(Key, Selected)> = self.objects.into_iter().collect();
         objects.sort_by_cached_key(|(key, _)| rules::rank(key));
@@ -465,8 +466,8 @@ pub(super) fn map_dependents(source: &ObjectSource, roots: &[Key]) -> Result<Has
     Ok(dependents)
 }
 
-/// Lists the objects that are deleted with `root`, claims first. An object is left out if a controller has made it and
-/// its owners are deleted too, unless it is a claim.
+/// Lists the objects that are deleted with `root`, claims first. An object whose owners are all deleted too is listed
+/// only if it is a claim, or if a person has written it last.
 ///
 /// `dependents` comes from [`map_dependents`], and `surplus` holds the other objects that the restore deletes.
 pub(super) fn list_contents(

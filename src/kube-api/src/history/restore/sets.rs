@@ -1,5 +1,7 @@
-//! What a restore has to know about StatefulSets, here called *sets*: which PersistentVolumeClaims they have and
-//! which they delete. A set's claims are found by their names, `TEMPLATE-SET-ORDINAL`.
+//! What a restore has to know about StatefulSets, here called *sets*: which PersistentVolumeClaims (*claims*) they have
+//! and which they delete.
+//!
+//! A set's claims are found by their names, `TEMPLATE-SET-ORDINAL`.
 
 use std::collections::HashSet;
 

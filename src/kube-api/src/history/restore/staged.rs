@@ -1,8 +1,10 @@
 //! The internal records of restores.
 //!
-//! A restore that is too large for one transaction is *staged*. Its [`Step`]s are divided into batches, and each batch
-//! is compressed, encrypted and stored in *pieces*, which change no object. One transaction then writes the record
-//! [`Running`], and from there on the leader finishes the restore. A finished restore leaves a [`Receipt`].
+//! A *restore* writes earlier versions of Kubernetes objects, from the history of a cluster or from a backup, into a
+//! cluster. A restore that is too large for one transaction is *staged*. Its [`Step`]s are divided into batches, and
+//! each batch is compressed, encrypted and stored in internal records called *pieces*. Storing them changes no
+//! Kubernetes object. One transaction then writes the record [`Running`], and from there on the leader finishes the
+//! restore. A finished restore leaves a [`Receipt`].
 
 use std::io::Read;
 use std::iter::Peekable;
@@ -50,7 +52,8 @@ pub(super) struct Step {
     place: [String; 4],
     /// `None` for an unchanged object.
     pub(super) action: Option<Action>,
-    /// The fingerprint of the object as it was when the restore was planned, or `None` if the object was gone.
+    /// The hash that `fingerprint` returns for the object as it was when the restore was planned, or `None` if the
+    /// object was gone.
     pub(super) seen: Option<String>,
     /// The object to write. It is kept as text, which takes a fraction of the memory of a parsed value.
     object: Box<RawValue>,

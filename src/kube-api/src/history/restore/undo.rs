@@ -220,8 +220,8 @@ impl Undo {
         Ok(())
     }
 
-    /// Whether `key` is a volume of the built-in driver that the command has given to a claim. The undo must not delete
-    /// it, since its data may be the only copy by now.
+    /// Whether `key` is a PersistentVolume of quiltd's built-in volume driver that the command has given to a claim.
+    /// The undo must not delete it, since its data may be the only copy by now.
     fn follows_claim(&self, view: &View, key: &Key) -> Result<bool, Problem> {
         if resource_of(key) != rules::VOLUMES {
             return Ok(false);

@@ -34,8 +34,10 @@ impl WaitingObjects {
         }
     }
 
-    /// Whether writing the objects `written` may bring back all of the failed webhooks. That is so if, for each
-    /// webhook, `written` includes its configuration or an object in the namespace of its Service.
+    /// Whether writing the objects `written` may bring back all of the failed webhooks.
+    ///
+    /// That is so if, for each webhook, `written` includes its configuration or an object in the namespace of its
+    /// Service. The result is always false if more than `OBJECTS_MAX` objects wait.
     pub(super) fn is_helped_by(&self, view: &View, cluster: &str, written: &BTreeSet<Key>) -> Result<bool, Problem> {
         let namespaces: BTreeSet<&str> = written.iter().map(|key| key.parts().namespace).collect();
 

@@ -1,4 +1,5 @@
-//! [`Envelope`]: the error body of the Quilt API, and its conversion from and to the `metav1.Status` of Kubernetes.
+//! [`Envelope`]: the error body of the Quilt API, quiltd's own REST API, and its conversion from and to the
+//! `metav1.Status` of Kubernetes.
 
 use axum::body::Body;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
@@ -18,7 +19,7 @@ pub enum Code {
     /// The type is right, but the value is out of range.
     ValidationFailed,
     Unauthorized,
-    /// The role of the request's key is too low, or no role allows the action.
+    /// The role of the request's API key is too low, or no role allows the action.
     Forbidden,
     /// The write would exceed the tenant's *budget*, the limits that an operator has set for the tenant.
     BudgetExceeded,
@@ -28,7 +29,8 @@ pub enum Code {
     /// The body did not arrive in time.
     BodyTimeout,
     NameTaken,
-    /// An agent's request is not allowed in the current state of its node, or of the volume that it is about.
+    /// The request of a node's agent is not allowed in the current state of that node, or of the volume that the
+    /// request is about.
     Conflict,
     /// No subnet is left for another node.
     PodCidrExhausted,
@@ -36,7 +38,7 @@ pub enum Code {
     IdempotencyKeyReused,
     /// The object is managed by a Kubernetes object, and can only be changed by changing that one.
     ManagedByKubernetes,
-    /// The built-in cluster or tenant cannot be deleted.
+    /// The request would delete the built-in cluster or the built-in tenant, which every control plane has.
     BuiltIn,
     PayloadTooLarge,
     /// A field is missing or has the wrong JSON type.

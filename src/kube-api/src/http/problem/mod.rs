@@ -1,5 +1,5 @@
-//! [`Problem`]: an error that a client gets. The Kubernetes API renders it as a `metav1.Status`, the Quilt API as an
-//! [`Envelope`].
+//! [`Problem`]: an error that a client gets. The Kubernetes API renders it as a `metav1.Status`, and the Quilt API,
+//! quiltd's own REST API, as an [`Envelope`].
 
 mod envelope;
 

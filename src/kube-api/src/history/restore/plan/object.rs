@@ -31,8 +31,8 @@ impl Planner<'_> {
     /// Plans that the object at `key` becomes `object`, its version in the restore's source.
     pub(super) fn restore(&mut self, write: &ObjectWrite<'_>, key: &Key, mut object: Value) -> Result<(), Problem> {
         let kind = write.kind;
-        // For an undo, hash only the fingerprint: its objects carry their present status, which must not change the
-        // digest.
+        // For an undo, hash only the fingerprint: the objects of an undo carry their present status, which must not
+        // change the digest.
         let source = if self.task.undo.is_some() { fingerprint(kind, &object) } else { object.to_string() };
         self.digest(key, "source", &source);
 
@@ -79,7 +79,7 @@ impl Planner<'_> {
         let lacks_data = self.notes.iter().any(Note::is_missing_data);
         if lacks_data {
             self.findings.add_incomplete(&rules::describe(key), &join_notes(&self.notes));
-            // Also count the object in the report's field `missed`, because clients of release 0.4.0 read only that
+            // Also count the object in the report's field `missed`, because the clients of quiltd 0.4.0 read only that
             // field, and not `incomplete`.
             if self.task.undo.is_some() {
                 self.findings.missed += 1;

@@ -1,5 +1,8 @@
 //! Writes the report of a restore: an entry for each object with its action, changed fields and notes, and the remarks
 //! on the restore as a whole.
+//!
+//! A *restore* writes earlier versions of Kubernetes objects, from the history of a cluster or from a backup, into a
+//! cluster. An *undo* is a restore that takes back a group of earlier writes. A *note* is a remark about one object.
 
 use quilt_api_types::restore::{Action, PlannedChange, VOLUMES_ARE_EMPTY};
 use quilt_objects::kinds::Kind;
@@ -102,8 +105,10 @@ impl Planner<'_> {
         });
     }
 
-    /// Records in the report that a skipped object is not restored. Nothing is recorded if the object is a Job or Pod
-    /// that had ended, or if it would have been deleted with its owner anyway.
+    /// Records in the report that a skipped object is not restored.
+    ///
+    /// Nothing is recorded for a Job or Pod that had ended. Nor is anything recorded for an object that would have been
+    /// deleted with its `missing_owner` anyway, unless the object is among the writes that an undo takes back.
     pub(super) fn judge_skip(&mut self, key: &Key, missing_owner: Option<&Key>) -> Result<(), Problem> {
         if self.notes == [Note::HasEnded] {
             return Ok(());

@@ -32,6 +32,9 @@ impl Planner<'_> {
     /// Deletes the Pods of a StatefulSet that are not ready and have an outdated template. `old` and `new` are the
     /// StatefulSet before and after the restore.
     ///
+    /// A Pod that cannot be deleted, or whose StatefulSet has the strategy `OnDelete`, is only named in the report of
+    /// the restore.
+    ///
     /// A restore compares a hash of its planned writes with that of its dry run. These deletions are left out of the
     /// hash, since such a Pod may appear after the dry run.
     pub(super) fn replace_stuck_pods(

@@ -1,8 +1,10 @@
 //! Plans a *switch*: the part of a restore that gives a PersistentVolumeClaim (*claim*) another volume.
 //!
 //! A claim's volume is immutable, so the claim is replaced, and the Pods that have mounted the former volume are
-//! deleted. The former volume is kept, like the volume of a deleted claim. A *directory* is a volume of the built-in
-//! driver, which lies on one node.
+//! deleted. The former volume is kept, so that the user can undo the switch.
+//!
+//! A *directory* is a volume of quiltd's built-in volume driver, whose data is in a directory on one node. A *note* is
+//! a remark about one object in the report of the restore.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -45,8 +47,8 @@ struct TargetVolume {
 }
 
 impl Planner<'_> {
-    /// Plans one entry of the request's `switch`. `wish` is a stub of a claim that holds only the name of the wanted
-    /// volume.
+    /// Plans one entry of the request's field `switch`, which lists claims with their new volumes. `wish` is a stub of
+    /// a claim that holds only the name of the wanted volume.
     #[expect(clippy::needless_pass_by_value, reason = "the signature of a `Visitor`")]
     pub(super) fn switch_as_asked(&mut self, write: &ObjectWrite<'_>, key: &Key, wish: Value) -> Result<(), Problem> {
         let name = field::text_or_empty(&wish, &VOLUME_NAME);
@@ -141,7 +143,8 @@ impl Planner<'_> {
         Ok(Some(action))
     }
 
-    /// Returns the volume at `key`, if it is an intact directory that has been filled with its data.
+    /// Returns the volume at `key`, if it is a directory whose data is not being deleted. If the directory is to be
+    /// filled from a source, such as a backup, the filling must be complete.
     fn find_ready_directory(&mut self, key: Key) -> Result<TargetVolume, Problem> {
         let name = key.parts().name;
         if self.plan.draft.view.revision_of(&key)?.is_none() {
