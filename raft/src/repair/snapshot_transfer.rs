@@ -123,7 +123,7 @@ async fn send_files(
         }
     }
 
-    // The receiver may have ended the call here too.
+    // This fails only if the receiver has ended the call; its answer gives the reason.
     let _ = parts.send(part(Part::End(true))).await;
     Ok(())
 }
@@ -131,7 +131,7 @@ async fn send_files(
 /// Time limit for each step that a peer takes in a transfer.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Downloads a peer's state, which must cover `index`, without verifying or installing it.
+/// Downloads a peer's state, which must cover the log up to `index`, without verifying or installing it.
 pub(crate) async fn fetch(
     connection: &Connection,
     index: u64,

@@ -57,7 +57,7 @@ pub(super) async fn assemble(
         peers.conflict.get_or_init(|| conflict);
     }
 
-    // The data is repaired before Raft opens it.
+    // Repair a lost or damaged log or state before openraft opens them.
     let configured = options.peers.iter().map(|(id, address)| (id.0, address.clone())).collect();
     let repaired = rebuild::repair(id, &configured, &peers, &log, &snapshots, &store).await?;
     let machine: Machine<dyn Store> = Machine::open(Arc::clone(&store)).map_err(storage_error)?;

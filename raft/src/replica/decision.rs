@@ -30,7 +30,7 @@ pub enum Decision {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeletedRange {
     pub deleted: u32,
-    /// The key at which the next delete-range has to start; `None` when the range is empty.
+    /// The key at which the next delete-range has to start; `None` when no key of the range is left.
     pub next: Option<Bytes>,
 }
 

@@ -17,7 +17,8 @@ use crate::transport::authority::Authority;
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(30);
 
-/// The most outcomes that the state may keep for an idle session, which has only its last row of outcomes left.
+/// The most outcomes that the state may keep for an idle session. The state stores several outcomes in each row, and
+/// only the last such row of an idle session is left.
 const IDLE_OUTCOMES_MAX: usize = 128;
 
 /// Starts three replicas with data in memory that talk over real connections.

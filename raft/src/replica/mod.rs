@@ -1,7 +1,8 @@
 //! [`Replica`]: the handle through which the other crates write, read and watch the replicated state.
 //!
 //! - [`options`], [`assemble`] and [`tasks`]: open a replica, connect its parts and start its tasks.
-//! - [`decision`]: the result of a write. [`shares`]: the pools that limit each tenant's work.
+//! - [`decision`]: the result of a write. [`shares`]: the limits on how much of a replica's capacity each tenant may
+//!   use.
 //! - [`status`], [`alarms`] and `metrics`: what a replica reports about itself.
 //! - [`admin`]: changes to the control plane itself.
 //! - [`leader_request`] and [`while_leading`]: services and work that run on the leader.
@@ -92,7 +93,8 @@ pub use options::Options;
 
 /// Added to a transaction's expiry: the clocks of proposer and leader may differ by a message's delay.
 const EXPIRY_MARGIN_MS: u64 = 500;
-/// Deadline of a controller's fenced write. After the deadline, the write's outcome is still looked for in the log.
+/// Deadline of a fenced write of a controller or the scheduler. After the deadline, the write's outcome is still looked
+/// for in the log.
 const LOCAL_DEADLINE: Duration = Duration::from_secs(10);
 /// A leader that has sent a message within this time counts as working.
 const LED_WITHIN: Duration = Duration::from_millis(500);
@@ -417,7 +419,7 @@ impl Replica {
 
         let mut contact = self.inner.contact.clone();
         let returned = async move { contact.wait_for(|contact| !contact.is_cut_off()).await.map(drop) };
-        // The timeout is boxed, so that the future of every request does not have room for it.
+        // The timeout is boxed, because it would otherwise enlarge the future of every request.
         Box::pin(TypeConfig::timeout(CONTACT_WAIT, returned)).await.is_err()
     }
 
@@ -434,8 +436,8 @@ impl Replica {
         self.inner.hub.watch_tag(resource, tag, from)
     }
 
-    /// Asks the peers for current reports, and waits up to `timeout`. Without this call, the reports in the status are
-    /// up to a second old.
+    /// Pings the peers, which answer with reports on their own state, and waits up to `timeout`. Without this call, the
+    /// reports in the status are up to a second old.
     pub async fn refresh_reports(&self, timeout: Duration) {
         let peers = Arc::clone(&self.inner.peers);
         let pings = self.on_runtime(async move {
@@ -544,7 +546,8 @@ impl Replica {
         feature.is_active_at(self.feature_level())
     }
 
-    /// The feature level of the state that this replica has applied. It determines which features are active.
+    /// The feature level (version of the replicated commands and formats) of the state that this replica has applied.
+    /// The level determines which features are active.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.inner.applied.mark().feature_level
@@ -592,14 +595,15 @@ impl Replica {
         self.inner.clock.now_ms()
     }
 
-    /// Wall time, for timestamps and printed expiries: this host's clock, unless a majority of the replicas contradicts it.
+    /// Wall time, for timestamps and printed expiries: this host's clock, unless a majority of the replicas contradicts
+    /// it.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         self.inner.applied.wall_time.now_ms()
     }
 
-    /// Registers a service that keeps its state in the leader's memory. Register it on every replica; only the leader's
-    /// handler gets requests.
+    /// Registers a *service*: a named request handler that keeps its state in the leader's memory. Register it on every
+    /// replica; only the leader's handler gets requests.
     pub fn serve(&self, service: &'static str, handler: Handler) {
         self.inner.services.register(service, handler);
     }
@@ -637,7 +641,7 @@ impl Replica {
         self.unless_stopped(asking).await.unwrap_or(Err(AskError::Stopped))
     }
 
-    /// Uses a renewed peer certificate, or a changed set of authorities, for all new connections.
+    /// Uses a renewed peer certificate, or a changed set of certificate authorities, for all new connections.
     ///
     /// # Errors
     /// The new identity is invalid; the previous one stays in use.

@@ -1,15 +1,19 @@
-//! Bugs that were fixed in openraft and must stay fixed. Each test brings our replicas, with our settings, log and state
-//! machine, into the situation in which the bug showed. The simulation finds only one of the bugs (#1802): the other
-//! bugs are too rare for it.
+//! Tests for bugs that were fixed in openraft and must stay fixed. A number such as #1802 names an issue or a pull
+//! request of openraft.
 //!
-//! These are tested elsewhere:
-//! - #1892: also by openraft's own suite, in `storage_suite`.
+//! Each test brings our replicas, with our settings, log and state machine, into the situation in which the bug showed.
+//! This crate's deterministic simulation finds only one of the bugs (#1802): the others are too rare for it.
+//!
+//! The following bugs have tests elsewhere:
+//! - #1892: besides the test below, in openraft's own test suite, which `storage_suite` runs.
 //! - #1960: `tests/raft/memory.rs`.
-//! - Answers from before a follower lost its log still counted. openraft's fix needs `allow_log_reversion`, which is never
-//!   set here. Instead `rpc::network` stops a peer that contradicts what it has acknowledged, before openraft learns
-//!   of the contradiction: `a_replica_that_lost_its_log_does_not_count`.
-//! - A restarted replica counted as recovered too early. openraft's own wait is not used: a replica is ready once it has
-//!   served a linearizable read, `a_replica_is_not_ready_before_the_read_index_is_applied`.
+//! - A leader still counted the acknowledgements that a follower had sent before it lost its log. openraft's fix needs
+//!   `allow_log_reversion`, which is never set here. Instead `rpc::network` stops a peer that contradicts what it has
+//!   acknowledged, before openraft learns of the contradiction. The test is
+//!   `a_replica_that_lost_its_log_does_not_count`.
+//! - A restarted replica counted as recovered too early. This crate does not use openraft's wait for recovery: a
+//!   replica is ready once it has served a linearizable read. The test is
+//!   `a_replica_is_not_ready_before_the_read_index_is_applied`.
 
 mod replication;
 
@@ -125,9 +129,9 @@ struct Deposed {
 }
 
 impl Deposed {
-    /// Builds the two replicas. The deposed leader's change needs the vote of a second replica that does not run. The
-    /// new leader's log ends after the change, and its own membership, a different one, is at an earlier index than the
-    /// change.
+    /// Builds the two replicas. The deposed leader's membership change cannot commit, because it needs a second voter,
+    /// which the deposed leader cannot reach. The new leader's log ends after the change, and its own membership, a
+    /// different one, is at an earlier index than the change.
     async fn begin() -> Self {
         let deposed = Alone::start(1).await;
         let next = Alone::start(2).await;
@@ -160,8 +164,8 @@ impl Deposed {
 
 /// openraft #1761: a leader is deposed with requests pending. The entries of these requests are not truncated, but
 /// covered by a snapshot that ends after the leader's log. The requests are answered, and the replica becomes a
-/// follower. The bug looked the waiting request up in the log when the next entry was applied, which stopped the
-/// replica for good.
+/// follower. With the bug, openraft looked for the entry of a waiting request in the log when it applied the next
+/// entry, which stopped the replica for good.
 #[tokio::test]
 async fn a_snapshot_that_covers_pending_requests_answers_them() {
     let scene = Deposed::begin().await;
@@ -285,9 +289,9 @@ async fn a_learner_catches_up_after_the_whole_log_was_purged() {
     }
 }
 
-/// openraft #1747: a leader that was asked to hand over to a replica that has just stopped confirms no more reads. Each
-/// confirmation would show the followers that this leader is alive, and there would be no new leader as long as a
-/// client reads.
+/// openraft #1747: a leader that was asked to transfer leadership to a replica that has just stopped confirms no more
+/// reads. Each confirmation would show the followers that this leader is alive, and there would be no new leader as
+/// long as a client reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_do_not_block_a_leadership_transfer() {
     let mut replicas = trio().await;
@@ -461,7 +465,7 @@ async fn an_entry_on_three_of_seven_is_not_committed() {
     raft.shutdown().await.expect("stops");
 }
 
-/// The real state machine, except that it drops all answers.
+/// The real state machine, except that it drops the responder of each entry, and so never answers a proposer.
 struct Mute(StateMachine);
 
 impl RaftStateMachine<TypeConfig> for Mute {

@@ -21,20 +21,21 @@ pub struct Options {
     pub epoch: u64,
     /// Timing of heartbeats and elections.
     pub timing: Timing,
-    /// Size of the events kept for watchers.
+    /// Maximum size of the recent changes that are kept in memory for watches.
     pub event_ring_bytes: usize,
-    /// How long history is kept for watches and old reads; at least 75 s.
+    /// How long history (the old versions of records) is kept for watches and for reads at older revisions; at least 75
+    /// s.
     pub history_window: Duration,
     /// Maximum size of the history. Above it, the clusters that have more than their share of this size keep a shorter
     /// history, but still at least 75 s.
     pub history_budget_bytes: u64,
-    /// Size of the log kept for peers that were away.
+    /// How much of the log is kept, so that a peer that was down can catch up without a snapshot.
     pub log_keep_bytes: u64,
     /// Disk space to keep free: with less free space, new objects are refused. On a small disk this reserve is at most
     /// two thirds of the disk.
     pub disk_reserve_bytes: u64,
-    /// The configured peers. A replica that has lost its state and has no stored members asks these peers for their
-    /// state.
+    /// The configured peers. A replica that has lost its state and has no list of the members on its disk asks these
+    /// peers for their state.
     pub peers: BTreeMap<ReplicaId, String>,
     /// When no log write becomes durable for this long, the disk has stalled and the replica stops.
     pub disk_stalled: Duration,

@@ -1,4 +1,5 @@
-//! Tests on a whole replica of what [`Recent`] remembers about recent writes.
+//! Tests of [`Recent`] on a whole replica. `Recent` is the in-memory index of the revisions at which each resource was
+//! written, and a cache of small records.
 
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ use crate::state::view::Consistency;
 
 const LONG: Duration = Duration::from_secs(10);
 
-/// Whatever is written, a cached record is the one that the store has, on new views and on old ones. Deleted and
-/// expired records are not cached.
+/// Whatever is written, a cached record is the one that the store has, whether it is read at the newest revision or at
+/// an older one. Deleted and expired records are not cached.
 #[tokio::test]
 async fn kept_records_equal_stored_ones() {
     let replica = Replica::memory(ReplicaId(1)).await;
@@ -35,8 +36,8 @@ async fn kept_records_equal_stored_ones() {
     replica.shutdown().await;
 }
 
-/// A prefix counts as unchanged since a revision if nothing under it was written, whatever else was. For a revision
-/// from before `Recent` was created, no prefix counts as unchanged.
+/// A prefix counts as unchanged since a revision if no record of its resources was written since, whatever other
+/// resources were written. For a revision from before `Recent` was created, no prefix counts as unchanged.
 #[tokio::test]
 async fn writes_are_known_by_resource() {
     let replica = Replica::memory(ReplicaId(1)).await;

@@ -4,7 +4,8 @@
 //! commands and formats that replicas use; it is raised once all members support it. *Cluster time* is the clock that
 //! leaders stamp on log entries. A *scan* reads all stored data in the background to find damage.
 //!
-//! A *row* is one key with its value in the database that stores the state.
+//! A member's *report* is its answer to a ping, in which it describes its own state. A *row* is one key with its value
+//! in the database that stores the state.
 
 use openraft::{Instant as _, ServerState};
 use quilt_proto::ReplicaId;
@@ -58,7 +59,7 @@ pub struct Member {
     pub applied_index: Option<u64>,
     /// The term of the entry at `applied_index`.
     pub term: Option<u64>,
-    /// How long a sync of the member's log takes, by its last report, if there was one recently.
+    /// How long a sync of the member's log takes, by its last report; `None` if the member has not synced recently.
     pub log_sync_us: Option<u64>,
     /// Whether the member considers its disk slow; the member should then not lead while another replica can.
     pub disk_is_slow: Option<bool>,
@@ -76,10 +77,10 @@ pub struct Status {
     pub id: ReplicaId,
     /// The id of the control plane.
     pub cluster: String,
-    /// The epoch of the control plane; every restore starts a new one.
+    /// The epoch of the control plane; every restore from a backup starts a new one.
     pub epoch: u64,
     pub role: Role,
-    /// The leadership as `Replica::leadership` publishes it.
+    /// Whether this replica leads, as `Replica::leadership` publishes it.
     pub leadership: Leadership,
     pub term: u64,
     /// The current leader, if this replica has contact with it.
@@ -114,11 +115,12 @@ pub struct Status {
     pub members: Vec<Member>,
     /// Whether a membership change is under way.
     pub membership_changing: bool,
-    /// How many more voters may fail before writes stop. Only voters that answer this replica and serve count.
+    /// How many more voters may fail before writes stop. A voter counts only if it answers this replica and serves its
+    /// own clients.
     pub failures_tolerated: u64,
     /// The voters that do not answer this replica.
     pub silent_voters: Vec<ReplicaId>,
-    /// The voters that answer, but say that they do not serve.
+    /// The voters that answer, but report that they do not serve their own clients.
     pub unready_voters: Vec<ReplicaId>,
     /// Whether a member still has acknowledged writes that the other members have lost.
     #[serde(skip)]
@@ -221,7 +223,7 @@ impl FeatureLevels {
 pub struct Load {
     /// Commands queued on the leader.
     pub proposals_waiting: usize,
-    /// Size of the events kept for watchers.
+    /// Size of the recent changes that are kept in memory for watches.
     pub event_ring_bytes: usize,
     pub watched_prefixes: usize,
     /// Syncs of the log since it was opened.
@@ -292,7 +294,8 @@ pub(crate) fn members(
         })
         .collect();
 
-    // During a joint change each configuration needs its own majority, so take the one that tolerates fewer failures.
+    // During a membership change (joint consensus) each configuration needs its own majority, so take the one that
+    // tolerates fewer failures.
     let spare = metrics.membership_config.get_joint_config().iter().map(|config| {
         let quorum = config.len() / 2 + 1;
         config.iter().filter(|id| !unfit.contains(id)).count().saturating_sub(quorum)

@@ -1,8 +1,7 @@
-//! Tests that need a replica's internals: requests at the end of their session or their lifetime, a full disk, and log
+//! Tests that need a replica's internals: repeated and expired requests, deleted clusters, alarms, a full disk, and log
 //! retention.
 //!
-//! A *session* is one process lifetime of a replica, within which it numbers its requests. *Cluster time* is the clock
-//! that leaders stamp on log entries.
+//! *Cluster time* is the clock that leaders stamp on log entries.
 
 use quilt_proto::{Key, Op, RequestId, outcome};
 
@@ -43,7 +42,8 @@ async fn a_request_logged_twice_takes_effect_once() {
     assert_eq!(inner.applied.mark().revision, revision);
 }
 
-/// A request that expires before it can be applied is reported as not applied, proven by the time in the log.
+/// A request that expires before it can be applied is reported as not applied. The proof is a log entry whose cluster
+/// time is past the request's expiry.
 #[tokio::test]
 async fn an_expired_request_is_never_applied() {
     let replica = Replica::memory(ReplicaId(1)).await;

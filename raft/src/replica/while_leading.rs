@@ -15,14 +15,14 @@ use crate::replica::Replica;
 use crate::state::hub::EventStream;
 use crate::state::view::{Consistency, Limit, View};
 
-/// Pause before restarting work that ended while the leadership lasts.
+/// Pause before restarting work that ended while this replica still leads.
 const RESTART_AFTER: Duration = Duration::from_millis(500);
 /// Size of a page when listing.
 const PAGE: Limit = Limit { records: 1_000, bytes: 1 << 20 };
 
 impl Replica {
-    /// Runs `work` during every leadership of this replica, until `stop` completes. When leadership is lost, the work's
-    /// future is dropped; work that ends earlier is restarted after a pause.
+    /// Runs `work` whenever this replica leads, until `stop` completes. When leadership is lost, the work's future is
+    /// dropped; work that ends earlier is restarted after a pause.
     pub async fn while_leading<F>(&self, stop: impl Future<Output = ()>, mut work: impl FnMut(LeaderId) -> F)
     where
         F: Future<Output = ()>,
@@ -54,8 +54,10 @@ impl Replica {
         }
     }
 
-    /// Calls `each` for every record under the prefixes of `list`, as of one revision, then watches `watch` from there:
-    /// no change in between is missed or repeated. The stream's first position is the revision of the list.
+    /// Calls `each` for every record under the prefixes of `list`, as of one revision, then watches the prefix `watch`
+    /// from that revision.
+    ///
+    /// No change in between is missed or repeated. The stream's first position is the revision of the list.
     ///
     /// # Errors
     /// See [`ReadError`]; the records passed to `each` are incomplete then.

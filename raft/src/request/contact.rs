@@ -12,8 +12,8 @@ use std::time::Duration;
 use crate::base::host::watch;
 use crate::base::settings::LEASE_MAX;
 
-/// Contact is lost after this long without a confirmation. This equals the longest lease of a leader, so an election
-/// does not count as a loss.
+/// Contact is lost after this long without a confirmation. This equals the longest *lease*, the time after a heartbeat
+/// in which a follower votes for no other replica, so an election does not count as a loss.
 pub(crate) const CONTACT_TIMEOUT: Duration = LEASE_MAX;
 
 /// `CONTACT_TIMEOUT` is waited for in this many steps, so that a suspension of the process counts as a single step. A

@@ -93,7 +93,8 @@ pub(crate) async fn track(
     }
 }
 
-/// Connects to the members, and stores their addresses outside the state.
+/// Connects to the members, and stores their addresses outside the replicated state, so that a replica that loses the
+/// state can still find its peers.
 fn apply_membership(membership: &StoredMembership, peers: &Peers, snapshots: &Arc<dyn SnapshotHome>) {
     peers.members(membership.nodes().map(|(id, node)| (*id, node.addr.clone())));
 

@@ -50,9 +50,11 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of proposals in flight: one being applied, one being replicated, and one arriving.
 const IN_FLIGHT_MAX: usize = 3;
 
-/// A background entry yields to other writes for at most this long. Otherwise one busy tenant would stop all Events.
+/// A background entry yields to other writes for at most this long. Otherwise one busy tenant would keep all Kubernetes
+/// Events from being written.
 const BACKGROUND_YIELD_MAX: Duration = Duration::from_millis(500);
-/// Maximum size of the background writes in one entry, which bounds how long the next proposal may wait for them.
+/// Maximum size of the background writes in one entry, which bounds how long the next proposal may wait for them. The
+/// write that crosses this size is still included.
 const BACKGROUND_ENTRY_BYTES_MAX: usize = 64 << 10;
 /// Maximum rate of background writes.
 const BACKGROUND_BYTES_PER_SECOND: u64 = 1 << 20;
@@ -107,8 +109,8 @@ struct Queue {
     background_at: Option<Instant>,
     /// Requests queued or in flight; submitting one of them again has no effect.
     known: HashSet<Key>,
-    /// For each session, two sequence numbers: up to where the session's replica has received its outcomes, and up to
-    /// where that receipt is recorded in the log.
+    /// Two sequence numbers for each session. The session's replica has received the outcomes of all its requests below
+    /// the first number. The second number is the last such value that this leader has put into a log entry.
     acknowledged: BTreeMap<u64, (u64, u64)>,
     /// Whether an entry is needed just for its time stamp.
     advance_time: bool,
@@ -247,8 +249,10 @@ impl Proposer {
         Ok(receiver)
     }
 
-    /// Accepts a write that no request waits for. It is proposed when there is nothing else to propose, within a rate
-    /// limit, and dropped when the leadership ends. The returned channel yields `true` once the write is applied.
+    /// Accepts a write that no request waits for. The returned channel yields `true` once the write is applied.
+    ///
+    /// The write is proposed within a rate limit, when there is nothing else to propose or after
+    /// `BACKGROUND_YIELD_MAX`. It is dropped when the leadership ends.
     pub(crate) fn background(
         &self,
         txn: Txn,
@@ -309,7 +313,7 @@ impl Proposer {
         if queue.background.is_empty() { None } else { queue.background_at }
     }
 
-    /// Requests a new time stamp in the log soon.
+    /// Asks for a log entry soon, even an empty one, so that the cluster time in the log advances.
     pub(crate) fn advance_time(&self) -> Result<(), Refused> {
         self.leads()?;
         self.queue.lock().advance_time = true;

@@ -165,9 +165,11 @@ mod tests {
     use crate::base::host;
     use crate::disk::parts::Parts;
 
-    /// openraft's own wait after a restart (fixed in alpha.29) ended with the first commit index that a leader sent,
-    /// which may be older than the state that this replica had served before the restart. In this crate a replica is
-    /// ready after one linearizable read, which waits for the index that the leader returned for that read.
+    /// A replica is ready after one linearizable read, which waits until the index that the leader returned for that
+    /// read is applied.
+    ///
+    /// It would not be enough to wait for the first commit index that a leader sends: that index may be older than the
+    /// state that this replica had served before it restarted.
     #[tokio::test]
     async fn a_replica_is_not_ready_before_the_read_index_is_applied() {
         let store = Parts::memory().store;

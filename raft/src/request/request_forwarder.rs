@@ -232,8 +232,8 @@ fn to_request(
         request.trace_ids = batch.trace_ids.into_iter().map(String::from).collect();
         for (txn, fence) in batch.txns {
             match (fence, txn.request_id) {
-                // A request with a fence is valid only in the term in which this replica led when the request was made,
-                // so the request is never sent to another leader.
+                // A request's `fence` names the term in which this replica led when the request was made. The request
+                // is valid only in that term, so it is never sent to another leader.
                 (Some(fence), Some(id)) if held != Some(fence) => requests.refused(id.session, id.sequence),
                 (Some(_), _) => {}
                 (None, _) => request.txns.push(Txn::clone(&txn)),

@@ -1,4 +1,5 @@
-//! Accepts connections from peers: TLS, the peer's identity, and the choice of the runtime that serves the connection.
+//! Accepts connections from peers: TLS, the peer's identity, and the choice of the tokio runtime that serves the
+//! connection.
 
 use std::io;
 use std::sync::Arc;
@@ -142,7 +143,7 @@ impl Acceptor {
         let read = tokio::time::timeout(HANDSHAKE_TIMEOUT, socket.read(&mut first));
         let read_bytes = read.await.map_err(|_| io::Error::other("the peer sent nothing"))??;
         if read_bytes == 0 {
-            // A port check closes the connection without sending anything.
+            // A client that only checks whether the port is open closes the connection without sending anything.
             return Ok(());
         }
 

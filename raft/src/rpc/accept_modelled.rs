@@ -1,4 +1,5 @@
-//! Accepts connections from peers on the simulation's network, in the place of `accept`.
+//! Accepts connections from peers on the simulation's network. In the simulation this module replaces the module
+//! `accept`, which uses real sockets.
 
 use std::sync::Arc;
 

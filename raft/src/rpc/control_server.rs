@@ -37,7 +37,8 @@ use crate::transport::{PeerError, SILENCE_MAX};
 
 /// Maximum number of requests of one peer answered at once; further ones wait in the socket.
 const ANSWERING_MAX: usize = 1_024;
-/// How long the answer to a heartbeat waits for the disk: the duration of a write to an idle disk.
+/// How long the answer to a heartbeat waits for the log to become durable; see `append_heartbeat`. A write to an idle
+/// disk takes about this long.
 const STORED_WITHIN: Duration = Duration::from_millis(1);
 
 /// Serves one peer until its connection closes.
@@ -236,7 +237,7 @@ async fn handle_transfer(service: &Service, request: TransferRequest) -> Result<
     Ok(TransferReply { refused })
 }
 
-/// Builds this replica's report, the answer to a ping from `peer`.
+/// Builds the answer to a ping from `peer`: a report on this replica's own state.
 fn build_report(service: &Service, peer: u64) -> PingReply {
     let mark = service.applied.mark();
     let (membership_index, asker_is_member) =
@@ -289,6 +290,10 @@ fn to_vote_reply(service: &Service, reply: &VoteResponse<TypeConfig>) -> VoteRep
 }
 
 /// Whether this replica would vote for a candidate, by openraft's rules but with this replica's lease.
+///
+/// This replica also refuses if the candidate lacks entries that a peer has applied, or while an election in which it
+/// has voted still waits for disks. If this replica stands for election itself with the same log, the lower id goes
+/// first.
 async fn would_vote(service: &Service, request: &VoteRequest<TypeConfig>) -> Result<VoteReply, String> {
     let known = service.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await;
     let (vote, last) = known.map_err(|error| error.to_string())?;
@@ -304,10 +309,10 @@ async fn would_vote(service: &Service, request: &VoteRequest<TypeConfig>) -> Res
 /// Passes a heartbeat to openraft, but does not keep the leader waiting for this replica's disk.
 ///
 /// openraft answers when the log is durable up to the entry that the heartbeat names. On a busy or stalled disk that is
-/// long after the leader has stopped waiting, and a leader without a quorum of answers falls silent, which causes a
-/// needless election. A heartbeat asks for less: whether this replica still follows is known as soon as openraft has
-/// processed the heartbeat, and a crash cannot change that once this replica's vote for the leader is durable. Only the
-/// answers to appends say what is stored.
+/// long after the leader has stopped waiting, and a leader without a quorum of answers stops sending heartbeats, which
+/// causes a needless election. A heartbeat asks for less: whether this replica still follows is known as soon as
+/// openraft has processed the heartbeat, and a crash cannot change that once this replica's vote for the leader is
+/// durable. Only the answers to appends say what is stored.
 async fn append_heartbeat(
     service: &Service,
     request: AppendEntriesRequest<TypeConfig>,
@@ -329,10 +334,12 @@ async fn append_heartbeat(
     }
 }
 
-/// Returns the index up to which a replica that has lost its log must hold the state before it may take part in Raft
-/// again. A quorum confirms this leader after the request. The requesting replica is not part of that quorum, since it
-/// does not run Raft. So every entry that the requesting replica has acknowledged and forgotten, and that another
-/// leader could rely on, is in this leader's log.
+/// Answers a replica that has lost its log. The reply names this leader's last log index; that replica must get a state
+/// that covers the index before it may take part in Raft again.
+///
+/// After the request has arrived, a quorum confirms that this replica still leads. The requesting replica is not part
+/// of that quorum, since it does not run Raft yet. So every entry that the requesting replica has acknowledged and
+/// forgotten, and that another leader could rely on, is in this leader's log.
 async fn rejoin(service: &Service, peer: u64) -> Result<RejoinReply, String> {
     if let Ok(connection) = service.peers.get(peer) {
         connection.note_lost_log();

@@ -1,10 +1,11 @@
 //! [`Credit`]: makes sure that openraft credits a peer's answer to the append that it answers.
 //!
-//! For reads and for its lease, openraft derives from the answers when a leader was last followed. A request without
-//! entries, which only carries a new commit index, ends at the same entry as the previous request. If a late answer to
-//! the previous request counted as an answer to the later one, a leader that was replaced long ago would seem to be
-//! followed now. openraft avoids that by crediting the earliest request that ends at an entry, even when the answer
-//! belongs to a later request.
+//! When a peer accepts an append, openraft *credits* the answer to a request: it concludes that the peer still followed
+//! this leader when that request was sent. Linearizable reads and the leader's lease rely on that time. A request
+//! without entries, which only carries a new commit index, ends at the same entry as the previous request. If a late
+//! answer to the previous request counted as an answer to the later one, a leader that was replaced long ago would seem
+//! to be followed now. openraft avoids this mistake by crediting the earliest request that ends at an entry, even when
+//! the answer belongs to a later request.
 //!
 //! This module holds back an answer while a later request that ends at the same entry is under way. The answer to that
 //! later request replaces the held answer, and also shows that the peer followed at the later time. After passing on an

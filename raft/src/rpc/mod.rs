@@ -1,12 +1,13 @@
 //! The calls between replicas, on the connections of [`crate::transport`].
 //!
 //! - Calling: [`network`] sends openraft's messages, and [`credit`] matches the answers to appends with their requests.
-//!   [`ping`] collects the peers' reports.
+//!   [`ping`] asks the peers for reports on their state.
 //! - Answering: `accept` (in the simulation `accept_modelled`) takes connections, and [`admission`] checks the peer.
 //!   [`control_server`] answers votes, heartbeats and pings; [`server`] answers the gRPC calls for the log, forwarded
 //!   requests and snapshots.
 
-// Real sockets need tokio itself.
+// `accept` uses real sockets, so it calls tokio directly, which clippy forbids in code that also runs in the
+// simulation.
 #[cfg(not(simulated))]
 #[allow(clippy::disallowed_methods)]
 mod accept;

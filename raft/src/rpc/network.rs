@@ -112,9 +112,9 @@ impl Client {
 
     fn vote_request(&self, rpc: &VoteRequest<TypeConfig>) -> crate::base::peer::VoteRequest {
         // Once this replica has applied any entry, the request says so. A target with an empty log then refuses its
-        // vote, because the target may have lost entries that it had acknowledged. It would not be enough to look for
-        // the target's session (the registration of its process in the log), because the target may have acknowledged
-        // entries before it had a session.
+        // vote, because the target may have lost entries that it had acknowledged. The request says so for every
+        // target, not only for one whose process is registered in the log, because a target may have acknowledged
+        // entries before that registration.
         convert::vote_request_out(rpc, self.applied.mark().index > 0)
     }
 

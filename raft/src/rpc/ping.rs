@@ -34,7 +34,7 @@ pub(crate) struct Pinger {
     pub(crate) peers: Arc<Peers>,
     pub(crate) applied: Arc<Applied>,
     pub(crate) snapshots: Arc<dyn SnapshotHome>,
-    /// Receives the alarms, one sentence each.
+    /// The current alarms about differing state hashes, one sentence each, for the replica's status.
     pub(crate) alarms: Arc<Mutex<Vec<String>>>,
     pub(crate) raft: Raft,
     pub(crate) removal: Arc<Removal>,
@@ -86,8 +86,10 @@ async fn ping(connection: Arc<Connection>) -> Option<PingReply> {
 }
 
 impl Pinger {
-    /// Hands leadership to a voter that reaches more voters than this replica does. `rounds_behind` counts the rounds
-    /// of pings in a row in which there was such a voter.
+    /// Transfers leadership to a voter that has connections to more voters than this replica has.
+    ///
+    /// If this replica lacks a majority, it transfers at once. Otherwise it waits until there has been such a voter in
+    /// `ROUNDS_BROKEN` rounds of pings in a row, which `rounds_behind` counts.
     async fn check_reach(&self, rounds_behind: &mut u32) {
         let reach = Reach::new(&self.raft.metrics().borrow_watched(), &self.peers);
         self.peers.broken_links.record_round(&reach);
@@ -125,9 +127,8 @@ impl Pinger {
         }
     }
 
-    /// Raises an alarm if the hashes of replicas differ, and marks the own state as damaged if a majority has another
-    /// hash.
-    /// `known` has the alarms that are logged already.
+    /// Raises an alarm if the hashes of replicas differ, and marks this replica's state as damaged if a majority has
+    /// another hash. `known` has the alarms that are logged already.
     fn compare_hashes(&self, hashes: &HashConsensus, members: usize, known: &mut BTreeSet<String>) {
         for (index, hash) in self.applied.milestones() {
             if hashes.has_reports_at(index) {

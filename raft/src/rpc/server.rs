@@ -1,5 +1,5 @@
-//! [`Service`]: answers the gRPC calls of peers: appends, forwarded writes, requests to the leader's services, and
-//! snapshots. It identifies the peer and passes each request to the part that answers it.
+//! [`Service`]: answers the gRPC calls of peers: appends, forwarded writes, requests to handlers that run only on the
+//! leader, and snapshots. It identifies the peer and passes each request to the part that answers it.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -78,8 +78,10 @@ impl Service {
         self.admission.id.0
     }
 
-    /// Returns the peer's id if the peer is a member of the same control plane and wants to reach this replica, or why
-    /// the peer is refused.
+    /// Returns the peer's id, or why the peer is refused.
+    ///
+    /// In `hello` the peer must name this control plane, its epoch (which changes with each restore from a backup) and
+    /// this replica. It must also name itself as `proven`, the replica in its certificate.
     pub(super) fn admit(&self, proven: Option<u64>, hello: &Hello) -> Result<u64, String> {
         let admitted = self.admission.check(proven, hello);
         match &admitted {

@@ -138,8 +138,10 @@ impl Applied {
         self.mark.subscribe()
     }
 
-    /// Publishes which rows the next entries will remove, before they are removed: a reader that misses rows then sees
-    /// the raised floor when it checks again after reading, and does not take the gap for the real state.
+    /// Publishes which rows the next entries will remove, before they are removed.
+    ///
+    /// A reader that misses rows then sees the raised floor when it checks again after reading, and does not mistake
+    /// the incomplete result for the real state.
     pub(crate) fn announce_removals<'a>(&self, entries: impl Iterator<Item = &'a Entry>) {
         let mut raised: BTreeMap<&str, u64> = BTreeMap::new();
         let mut deleted: BTreeSet<&str> = BTreeSet::new();

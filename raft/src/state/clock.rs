@@ -105,8 +105,8 @@ impl Clock {
         state.latest_ms = state.latest_ms.max(applied_ms);
     }
 
-    /// Follows `leader_ms`, the leader's time in the heartbeat that arrived at `at`. The time is 0 from a leader of an
-    /// earlier release, and before the first stamp.
+    /// Follows `leader_ms`, the leader's time in the heartbeat that arrived at `at`. `leader_ms` is 0, and is ignored,
+    /// before the first stamp or if the leader runs an earlier release of quiltd.
     pub(crate) fn follow(&self, leader_ms: u64, at: Instant) {
         if leader_ms > 0 {
             self.state.lock().follow(Duration::from_millis(leader_ms), at);
@@ -136,9 +136,10 @@ impl Clock {
 
     /// The best local estimate.
     ///
-    /// Before the first stamp this is wall time, which is where the first stamp starts: a duration measured across that
-    /// stamp must not come out as fifty years. This wall time is not stored, because the stamp comes from the leader's
-    /// host, and a local wall clock that is ahead must not push cluster time forward.
+    /// Before the first stamp this is wall time, which is where the first stamp starts: if the estimate were zero, a
+    /// duration measured across that stamp would come out as all the time since 1970. This wall time is not stored,
+    /// because the stamp comes from the leader's host, and a local wall clock that is ahead must not push cluster time
+    /// forward.
     pub(crate) fn now_ms(&self) -> u64 {
         let mut state = self.state.lock();
         if state.time.is_zero() {

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-/// Every replica records its hash at each multiple of this log index, a *milestone*, so that busy replicas have entries
-/// in common to compare.
+/// Every replica records its hash at each log index that is a multiple of this number (a *milestone*), so that busy
+/// replicas have entries in common to compare.
 pub(crate) const MILESTONE: u64 = 1_024;
 
 /// Number of log entries whose hashes are kept for comparison.

@@ -1,7 +1,11 @@
-//! Decides which history (the old versions of records) to remove: what is older than the configured time, the *window*,
-//! and, when all history together exceeds its size limit, the *budget*, the oldest part of clusters that hold more than
-//! their share of the budget. The result is a *floor* for each cluster, its oldest readable revision.
-//! [`crate::leader::housekeeping`] removes the history below each floor.
+//! Decides which history (the old versions of records) to remove.
+//!
+//! History is kept for a configured time, the *window*. All history together also has a size limit, the *budget*, of
+//! which each cluster with history has an equal *share*. When the budget is exceeded, the clusters that hold more than
+//! their share lose their oldest history.
+//!
+//! The result is a *floor* for each cluster, its oldest readable revision. [`crate::leader::housekeeping`] removes the
+//! history below each floor.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -100,8 +104,10 @@ impl Window {
         }
     }
 
-    /// Raises the floors of `clusters` past the older half of their history outside the shortest window. Later calls
-    /// remove the rest, unless the first half has made enough room.
+    /// Makes room in `clusters`, whose tenants are close to their storage limit.
+    ///
+    /// Of each cluster's history that is older than `WINDOW_MIN`, this raises the floor past the older half. Later
+    /// calls remove the rest, unless the first half has made enough room.
     pub(crate) fn shorten(&mut self, now_ms: u64, clusters: Vec<String>, floors: &mut Floors) {
         let old = self.samples.partition_point(|sample| now_ms >= sample.at_ms + millis(WINDOW_MIN));
         for cluster in clusters {

@@ -1,10 +1,10 @@
-//! The watch hub: every event of this replica, in order, shared by all watchers.
+//! The watch hub: delivers every *event* (one change of one key) that this replica applies, in order, to all watchers.
 //!
 //! One ring buffer holds the newest transactions, bounded by bytes. A watcher is a cursor into the ring, not a queue,
 //! so a slow watcher costs nothing; a watcher that the ring has overtaken reads history from the state until it has
 //! caught up. Watchers are woken by prefix (cluster, resource, namespace or exact key), or by a *tag*, a value that the
 //! writer has attached to records of a resource. The watchers with the same filter share a *slot*. The hub knows keys,
-//! revisions and opaque tags, but no kinds.
+//! revisions and opaque tags, but does not decode the stored objects.
 //!
 //! A *row* is one key with its value in the database that stores the state.
 
@@ -80,7 +80,8 @@ fn tags(event: &Event) -> impl Iterator<Item = &Bytes> {
 struct Slot {
     /// Last revision of the last matching transaction, or an upper bound of it.
     last_match: AtomicU64,
-    /// The last range without a match. Waiting watchers skip this range, however many other keys were written in it.
+    /// The last range of revisions without a match. Waiting watchers skip this range, however many other keys were
+    /// written in it.
     latest: QuietRange,
     /// The oldest range without a match that reaches into the ring. Every match after its end is still in the ring.
     oldest: QuietRange,
@@ -90,8 +91,10 @@ struct Slot {
     watchers: AtomicUsize,
 }
 
-/// Revisions after `start` up to and including `end`, none of which matches a filter: a watcher that is current at
-/// `start` is current at `end`, even if the ring begins between the two. Accessed only while the ring is locked.
+/// Revisions after `start` up to and including `end`, none of which matches a filter.
+///
+/// A watcher that has received everything up to `start` may skip to `end`, even if the ring begins between the two.
+/// Accessed only while the ring is locked.
 #[derive(Default)]
 struct QuietRange {
     start: AtomicU64,
@@ -141,7 +144,7 @@ impl Slot {
         last < end.get()
     }
 
-    /// The furthest revision at which a watcher is current if it is current at `position`.
+    /// The furthest revision to which a watcher at `position` may skip without missing a match.
     fn skip_quiet(&self, position: Revision) -> Revision {
         Revision::new(self.latest.skip(self.oldest.skip(position.get())))
     }
@@ -166,7 +169,7 @@ impl Ring {
     }
 
     /// Adds the events of one batch of applied log entries, and evicts the oldest transactions beyond `bytes_max`.
-    /// Returns the slots to wake.
+    /// `dropped` names the clusters that the batch has deleted. Returns the slots to wake.
     fn publish(
         &mut self,
         events: Vec<Arc<Event>>,

@@ -32,7 +32,7 @@ pub(crate) struct Recent {
 struct Writes {
     /// Every write after this revision is known.
     since: Revision,
-    /// The spans that contain all writes of a resource, oldest first, by its encoded prefix.
+    /// For each resource, by its encoded key prefix: the spans that contain all its writes, oldest first.
     spans: BTreeMap<Box<[u8]>, Vec<Span>>,
 }
 

@@ -1,4 +1,5 @@
-//! A certificate authority for tests that use real connections, in this crate and outside.
+//! A certificate authority for tests that use real connections between replicas. The unit tests use it, and
+//! `tests/raft/main.rs` includes this file for the integration tests.
 
 use quilt_proto::ReplicaId;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -31,7 +32,7 @@ impl Authority {
         (leaf.der().clone(), PrivateKeyDer::Pkcs8(key.serialize_der().into()))
     }
 
-    /// The complete identity of a replica.
+    /// A replica's certificate and key, with this authority as the only trusted root.
     pub(crate) fn identity(&self, id: ReplicaId) -> PeerIdentity {
         let (certificate, key) = self.certify(peer_name(id));
         PeerIdentity { certificates: vec![certificate], key, roots: vec![self.root()] }

@@ -137,8 +137,8 @@ pub(crate) struct PeerReport {
     pub(crate) at: Instant,
 }
 
-/// The part of a report about the peer's health. `peer.proto` describes the fields in detail. Release 0.4.0 leaves most
-/// of them empty.
+/// The part of a report about the peer's health. `peer.proto` describes the fields in detail. A peer that runs quiltd
+/// 0.4.0 leaves most of them empty.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerHealth {
     pub(crate) is_out_of_service: bool,
@@ -150,13 +150,13 @@ pub(crate) struct PeerHealth {
     pub(crate) acknowledged: (u64, u64),
     pub(crate) received_bits_per_second: Option<u64>,
     pub(crate) conflict: Option<String>,
-    /// The log index of the peer's membership, if this replica is not in it.
+    /// The log index of the membership that the peer has, if that membership does not include this replica.
     pub(crate) excluded_at: Option<u64>,
 }
 
 impl Connection {
     /// Prepares the connections on the current runtime. The control connection is kept open; the others are opened on
-    /// first use and reopened when lost. The connection for snapshots runs on `apart`.
+    /// first use and reopened when lost. The connection for snapshots runs on the runtime `apart`.
     pub(crate) fn new(
         hello: Hello,
         address: String,
@@ -358,7 +358,8 @@ impl Connection {
         self.control_dials.has_failed(&self.link) || self.data_dials.has_failed(&self.link)
     }
 
-    /// Whether the peer has never reported, although it may be running.
+    /// Whether the peer has never answered a ping, although it may be running: the last finished attempt to connect, if
+    /// any, has not failed.
     pub(crate) fn owes_first_report(&self) -> bool {
         self.report.lock().is_none() && !self.control_dials.was_rejected()
     }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::Link;
 use crate::base::types::TypeConfig;
 
-/// Dialling has failed when no attempt succeeds for this long, on a fast network.
+/// Dialling has failed when no attempt succeeds for this long. On a slow link, a few round trips are added.
 const FAILS_AFTER: Duration = Duration::from_secs(1);
 
 /// The attempts to open one of the connections to a peer, shared by all clones.
@@ -36,7 +36,7 @@ impl Dials {
         result
     }
 
-    /// Whether the last attempt that got any answer ended with an error.
+    /// Whether the last attempt that ran to its end returned an error. Attempts that were dropped do not count.
     pub(crate) fn was_rejected(&self) -> bool {
         self.was_rejected.load(Ordering::Relaxed)
     }

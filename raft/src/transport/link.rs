@@ -25,10 +25,11 @@ const PINGS_KEPT: usize = 3;
 /// A request may have to open its connection first, which takes three round trips.
 const ROUND_TRIPS_PER_REQUEST: u32 = 4;
 
-/// Data is moving if this much arrives between two pings. Keep-alives and handshakes are less.
+/// Data is moving if this much arrives between two pings. Keep-alives and handshakes are smaller.
 const MOVING_BYTES: u64 = 4 << 10;
 
-/// The time of arrival is recorded after each step of this many bytes, for the last 256 KiB.
+/// To measure the bandwidth, the time is recorded whenever another *step* of this many bytes has arrived. The steps of
+/// the last 256 KiB are kept.
 const STEP_BYTES: u64 = 16 << 10;
 const STEPS_KEPT: usize = 16;
 /// The end of a message of this size arrives as fast as the link allows: TCP's slow start is over by then.

@@ -47,7 +47,8 @@ pub(crate) fn silent_voters(metrics: &Metrics, peers: &Peers) -> Vec<u64> {
     metrics.membership_config.voter_ids().filter(|id| !answers(*id)).collect()
 }
 
-/// The voters that answer, but could not take over: they do not serve their own clients.
+/// The voters that answer, but could not take over as leader: they do not serve their own clients, or their committed
+/// entries contradict those of the other replicas.
 pub(crate) fn unready_voters(metrics: &Metrics, peers: &Peers, report: impl Fn(u64) -> Option<PeerReport>) -> Vec<u64> {
     let silent = silent_voters(metrics, peers);
     let is_unready = |id: &u64| {

@@ -1,14 +1,16 @@
 //! The connections between replicas, and what a replica knows about its peers. [`crate::rpc`] sends and answers Raft's
 //! messages on these connections.
 //!
-//! - [`peers`]: all peers of this replica. [`connection`]: the three connections to one peer, and its last report.
+//! - [`peers`]: all peers of this replica. [`connection`]: the three connections to one peer, and the peer's last
+//!   answer to a ping.
 //! - [`control`]: the protocol of the connection for votes, heartbeats and pings.
 //! - `sockets` and `modelled`: TLS over TCP, and the simulation's network. Exactly one is compiled, under the name
 //!   `wire`.
 //! - [`convert`]: openraft's messages as protobuf.
 //! - [`link`], [`dials`], [`liveness`] and [`reach`]: how fast a link is, whether a connection can be opened, which
 //!   members answer, and which members can connect to each other.
-//! - [`promise`]: a follower's lease. [`epochs`]: peers that were refused after a restore.
+//! - [`promise`]: how long a follower will vote for no other leader. [`epochs`]: peers that were refused because only
+//!   one side was restored from a backup.
 //! - `probe`: pings the members without running a replica. `authority`: certificates for tests.
 
 #[cfg(all(test, not(simulated)))]
@@ -27,7 +29,7 @@ mod peers;
 mod probe;
 pub(crate) mod promise;
 pub(crate) mod reach;
-// Real sockets need tokio itself.
+// `sockets` calls tokio directly, which clippy forbids in code that also runs in the simulation.
 #[cfg(not(simulated))]
 #[allow(clippy::disallowed_methods)]
 pub(crate) mod sockets;

@@ -150,7 +150,7 @@ impl Peers {
         self.connections.read().get(&id).cloned().ok_or(PeerError::Unknown(id))
     }
 
-    /// The connections on which a client's request goes to the leader.
+    /// The connections on which a client's request goes to the leader `id`. Fails once `conflict` is set.
     fn get_leader(&self, id: u64) -> Result<Arc<Connection>, PeerError> {
         if self.conflict.get().is_some() {
             return Err(PeerError::Conflict);
@@ -192,7 +192,8 @@ impl Peers {
     }
 
     /// Records that the control connection that this peer had opened has closed. The peer will suspect that this
-    /// replica's process has ended, so the peer's promise is cut to `shortest`.
+    /// replica's process has ended, and may vote for another replica sooner. So this replica counts on the peer's
+    /// promise for at most `shortest`.
     pub(crate) fn note_disconnected(&self, id: u64, shortest: Duration) {
         let mut served = self.served.lock();
         if let Some(at) = served.iter().position(|peer| *peer == id) {

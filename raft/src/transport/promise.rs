@@ -1,4 +1,5 @@
-//! [`Promise`]: a follower's lease, as the leader knows it.
+//! [`Promise`]: the leader's record of a follower's *lease*, the time after a heartbeat in which the follower votes for
+//! no other replica.
 
 use std::time::Duration;
 

@@ -2,9 +2,12 @@
 //!
 //! Raft needs only the connections that the leader opens, but a follower serves its clients over connections that the
 //! follower opens itself. So a replica behind a firewall or with a new address can be elected and stay leader while its
-//! followers serve nothing. Such a leader hands over to a voter that reaches a majority in both directions, and lets
-//! the other voters start elections first. If there is no such voter, the leader stays. A leader that does reach a
-//! majority hands over later, and only if more voters would serve then.
+//! followers serve nothing.
+//!
+//! A replica *reaches* a voter if each can open a connection to the other. A leader that does not reach a majority
+//! transfers leadership at once to a voter that does, and lets the other voters start elections first. If there is no
+//! such voter, the leader stays. A leader that does reach a majority transfers leadership only to a voter that has
+//! reached more voters for `ROUNDS_BROKEN` rounds of pings in a row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +39,7 @@ pub(crate) struct Reach {
     membership: Arc<StoredMembershipOf<TypeConfig>>,
     /// The pairs of members of which the first cannot open a connection to the second.
     undialable: BTreeSet<(u64, u64)>,
-    /// This replica, and the peers that have reported recently.
+    /// This replica, and the peers that have recently answered a ping.
     reporting: BTreeSet<u64>,
     /// This replica, and the peers that it has a connection with.
     running: BTreeSet<u64>,
@@ -77,8 +80,8 @@ impl Reach {
         !self.undialable.contains(&(self.id, peer)) && !self.undialable.contains(&(peer, self.id))
     }
 
-    /// The number of voters for which `counts` holds; 0 if they are no majority. During a joint change each
-    /// configuration needs its own majority.
+    /// The number of voters for which `counts` holds; 0 if they are no majority. During a membership change (joint
+    /// consensus) each configuration needs its own majority.
     fn count_majority(&self, counts: impl Fn(&u64) -> bool) -> u32 {
         let is_majority =
             |voters: &BTreeSet<u64>| voters.iter().filter(|voter| counts(voter)).count() > voters.len() / 2;
@@ -99,7 +102,8 @@ impl Reach {
         lacks_majority.then_some(best.id)
     }
 
-    /// A voter under which more voters would serve than under this replica.
+    /// A voter with a good disk that reaches more voters than this replica, so that more voters would serve their
+    /// clients if it led.
     pub(crate) fn better_leader(&self) -> Option<u64> {
         let own = self.count_majority(|voter| self.is_linked(*voter));
         self.best.filter(|best| best.has_good_disk && best.linked_voters > own).map(|best| best.id)
@@ -155,7 +159,7 @@ mod tests {
     use super::*;
     use crate::base::types::Node;
 
-    /// The view of replica 1 of three, which has reports from both other replicas.
+    /// The view of replica 1 of three, which has answers to its pings from both other replicas.
     fn reach(undialable: &[(u64, u64)], best: Option<(u64, u32)>) -> Reach {
         let all = BTreeSet::from([1, 2, 3]);
         let nodes: BTreeMap<_, _> = all.iter().map(|id| (*id, Node::new(format!("10.0.0.{id}:7443")))).collect();

@@ -1,5 +1,5 @@
-//! [`Admin`]: changes to the control plane itself. Any replica accepts such a change, the leader carries it out, and
-//! repeating a change is safe.
+//! [`Admin`]: changes to the control plane itself. Unless a method says otherwise, any replica accepts such a change
+//! and the leader carries it out. Repeating a change is safe.
 //!
 //! A *row* is one key with its value in the database that stores the state.
 
@@ -46,8 +46,10 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Initializes a new control plane with these voters. Each of them may call this at the same time, with the same
-    /// voters: a replica that has already been initialized by another voter's call stays as it is.
+    /// Initializes a new control plane with these voters, starting on this replica.
+    ///
+    /// All voters may call this method at the same time, with the same `members`: a replica that has already been
+    /// initialized by another voter's call stays as it is.
     ///
     /// # Errors
     /// This replica is not among the members, or it belongs to a control plane with different members.
@@ -207,8 +209,8 @@ impl Admin {
         self.run(async move { take_snapshot(&raft, index, TIMEOUT).await }).await?
     }
 
-    /// Purges this replica's log down to about `keep_bytes`, as far as state and snapshot cover it. Returns the last
-    /// index purged, if any.
+    /// Purges this replica's log down to about `keep_bytes`, but only entries that both the stored state and a snapshot
+    /// cover. Returns the last index purged, if any.
     ///
     /// # Errors
     /// See [`AdminError`].
@@ -217,7 +219,8 @@ impl Admin {
         self.run(async move { retention.purge(keep_bytes).await }).await?.map_err(AdminError::Refused)
     }
 
-    /// Deletes a whole cluster: unreadable at once, its rows removed in the background. Its id is never used again.
+    /// Deletes a whole Kubernetes cluster. The cluster is unreadable at once, and its rows are removed in the
+    /// background. Its id is never used again.
     ///
     /// # Errors
     /// See [`AdminError`].

@@ -1,5 +1,5 @@
-//! Converts the result of a change to the control plane to the leader's reply message, and back. A refusal keeps its
-//! fields, so that the caller can explain it.
+//! Encodes and decodes the reply in which the leader reports the result of a change to the control plane. A refusal
+//! keeps its fields, so that the caller can explain it.
 
 use quilt_proto::ReplicaId;
 

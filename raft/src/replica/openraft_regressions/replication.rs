@@ -1,4 +1,4 @@
-//! Tests for bugs of replication that openraft fixed in 0.10.2, and that must stay fixed.
+//! Tests for bugs of replication that openraft fixed in its version 0.10.2, and that must stay fixed.
 
 #[expect(dead_code, reason = "the integration tests use the rest")]
 #[path = "../../../tests/raft/throttled_log.rs"]

@@ -16,8 +16,8 @@ impl Replica {
         &self.inner.pools
     }
 
-    /// Returns the holder that work in `cluster` counts against: the sender of the current request, or else the
-    /// cluster's tenant, or else the operators.
+    /// Returns the holder that work in `cluster` counts against: the holder that sent the current API request, or else
+    /// the cluster's tenant, or else the operators.
     #[must_use]
     pub fn find_holder(&self, cluster: &str) -> Holder {
         let find_tenant = || self.inner.applied.metering().find_tenant(cluster).map(Holder::tenant);

@@ -1,7 +1,8 @@
 //! [`RunnerPools`]: how tenants share the time of the controllers and the scheduler, however many clusters each has.
 //!
 //! A *pool* is a limited resource that tenants share, and a *claim* is the part of it that some work has taken. After
-//! an election, each cluster is loaded once to see whether work is left; this is its *check*.
+//! an election, each cluster is loaded once to see whether the controllers or the scheduler have work left in it; this
+//! is its *check*.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -23,7 +24,7 @@ pub const CONTROLLER_THREADS: PoolSpec = PoolSpec {
 };
 
 /// This pool sets no capacity aside for each tenant, because more checks at once would fill the CPUs after an election.
-/// A claim lasts for milliseconds.
+/// Waiting is cheap, since a check holds its claim for milliseconds only.
 pub(crate) const CLUSTER_CHECKS: PoolSpec = PoolSpec {
     name: "cluster_checks",
     holds: "idle clusters that are being loaded after a start or an election",

@@ -61,7 +61,7 @@ impl allowance::Meter for RequestOf {
     fn note(&self, _: allowance::Event) {}
 }
 
-/// Starts a replica whose Raft thread stands still until the sender is dropped.
+/// Starts a replica whose Raft thread stands still until the returned `Sender` is dropped.
 async fn start_stalled() -> (Replica, mpsc::Sender<()>) {
     let replica = Replica::memory(ReplicaId(1)).await;
     replica.meter::<TenantsByName>();

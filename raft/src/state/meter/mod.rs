@@ -1,8 +1,9 @@
-//! [`Meter`]: lets the API count what each tenant stores, and refuse writes on the leader.
+//! [`Meter`]: lets the API server count what each tenant stores, and refuse on the leader the writes that exceed a
+//! tenant's storage budget.
 //!
 //! A meter learns of every stored version of a record. *Apply*, the task that applies committed log entries, reports
-//! the new versions. A *scan* of the state reports the versions that exist at a start or come with a snapshot. The scan
-//! takes turns with apply, a page at a time, so nothing waits for the end of the scan.
+//! the new versions. A *scan* of the state reports the versions that exist when the replica starts or that come with a
+//! snapshot. The scan takes turns with apply, a page at a time, so nothing waits for the end of the scan.
 //!
 //! A *row* is one key with its value in the database that stores the state.
 
@@ -34,8 +35,8 @@ pub trait Meter: Any + Send + Sync {
     /// Forgets all counts, because a snapshot has replaced the state.
     fn reset(&self);
 
-    /// Counts a version that the scan has found. Unless it is the latest version of its key, it is history since the
-    /// revision `replaced_at`.
+    /// Counts a version that the scan has found. `replaced_at` is the revision that replaced the version and so made it
+    /// *history*; `None` for the latest version of a key.
     fn count(&self, key: &Key, record: &Record, replaced_at: Option<Revision>);
 
     /// Reports that the scan has ended.
@@ -66,7 +67,8 @@ pub trait Meter: Any + Send + Sync {
 
 /// How far the scan has come.
 pub(crate) enum Progress {
-    /// The key of the last row of `Versions` that the scan has counted; empty before the first row.
+    /// The key of the last row that the scan has counted in `Family::Versions`, the table of all versions of records;
+    /// empty before the first row.
     After(Vec<u8>),
     Done,
 }
@@ -141,7 +143,8 @@ impl Changing<'_> {
                 Some(command::Kind::DropCluster(dropped)) if horizon.dropped.contains(&dropped.cluster) => {
                     meter.drop_cluster(&dropped.cluster);
                 }
-                // Drop these clusters from the meter too. A replica that catches up may apply `DropCluster` and
+                // `ForgetClusters` takes deleted clusters out of `horizon.dropped` once their rows are removed. Drop
+                // these clusters from the meter too: a replica that catches up may apply `DropCluster` and
                 // `ForgetClusters` in one batch; the cluster is then no longer in `horizon.dropped`, and the arm above
                 // has skipped the cluster.
                 Some(command::Kind::ForgetClusters(swept)) => {
@@ -183,8 +186,8 @@ pub(crate) async fn scan(applied: Arc<Applied>, meter: Arc<dyn Meter>) {
         match step.await {
             Ok(Ok(false)) => continue,
             Ok(Ok(true)) => {}
-            // Only log the error: the storage records any damage that it met, and the replica stops because of that
-            // record.
+            // Only log the error: if the cause is damaged data, the storage has noted the damage, and another task
+            // stops the replica.
             Ok(Err(error)) => tracing::error!(%error, "cannot count what the tenants use"),
             Err(_) => return,
         }

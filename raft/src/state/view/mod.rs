@@ -289,7 +289,7 @@ impl View {
         }
     }
 
-    /// Like [`View::changes`], but returns the user and the time of each change instead of its records.
+    /// Like [`View::changes`], but returns who made each change and when, instead of its records.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -370,7 +370,7 @@ impl View {
         self.applied.horizon().floor(cluster)
     }
 
-    /// The wall time from which `cluster` had the state that it has at its floor, if that is known.
+    /// The wall time at which `cluster` reached the state that it has at its floor, if that time is known.
     ///
     /// # Errors
     /// See [`ReadError`].

@@ -45,7 +45,7 @@ pub(crate) enum CallError {
     /// [`PENDING_MAX`] or [`OUTGOING_MAX`] is reached.
     #[error("too many requests are pending: limit {0} is reached")]
     Overloaded(&'static str),
-    /// The peer's reason for not answering.
+    /// The peer could not carry out the request, for this reason.
     #[error("{0}")]
     Failed(String),
 }

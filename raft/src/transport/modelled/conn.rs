@@ -82,7 +82,7 @@ impl Conn {
         if lane == 0 { (first, second) } else { (second, first) }
     }
 
-    /// Resets the connection at the time `at` if one of its ends matches.
+    /// Resets the connection at the time `at` if `matches` is true for the host at either end.
     pub(crate) fn reset_if(&self, at: u64, matches: impl Fn(&Host) -> bool) {
         if self.ends.iter().any(matches) {
             self.state.lock().reset_at.get_or_insert(at);
@@ -255,7 +255,8 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // A dead host sends nothing; if only its process has ended, the network resets the connection.
+        // A host that has stopped sends nothing. If its process has ended but its machine still runs,
+        // `Net::process_ended` resets the connection.
         if !self.conn.direction(self.lane).0.is_dead() {
             // The other side may have closed the connection already.
             let _ = self.send(Item::End);

@@ -1,7 +1,8 @@
 //! The simulation's transport, in the place of `sockets`, over a modelled network.
 //!
-//! A control connection is a stream of bytes; data and snapshots are gRPC calls whose frames are delivered one by one.
-//! Everything above a socket is the product's code. There is no TLS: the network knows both ends.
+//! A control connection, which carries votes, heartbeats and pings, is a stream of bytes; data and snapshots are gRPC
+//! calls whose frames are delivered one by one. Everything above the level of a socket is the same code as in
+//! production. There is no TLS: the network knows both ends.
 
 pub(crate) mod call;
 mod conn;

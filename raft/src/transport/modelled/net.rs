@@ -88,7 +88,7 @@ struct NetState {
     addresses: BTreeMap<String, Address>,
     conns: Vec<Weak<Conn>>,
     limits: BTreeMap<(u64, u64), LinkLimits>,
-    /// When a link with a limited rate has sent all that it was given.
+    /// For each link with a limited rate, the time at which it will have sent all that it was given.
     busy_until: BTreeMap<(u64, u64), u64>,
 }
 

@@ -1,5 +1,5 @@
-//! The product's transport: sockets with mutual TLS. Only this module and the accepting side in [`crate::rpc`] use
-//! tokio beyond openraft's runtime abstraction.
+//! The transport outside the simulation: sockets with mutual TLS. Only this module and the accepting side in
+//! [`crate::rpc`] use tokio beyond openraft's runtime abstraction.
 
 pub(crate) mod dial;
 mod one_frame;

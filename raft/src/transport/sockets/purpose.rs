@@ -1,10 +1,13 @@
-//! [`Purpose`]: what a connection is used for.
+//! [`Purpose`]: what a connection between two replicas is used for. All three kinds of connection go to the same port.
 
-/// What a connection is used for. The client sends the purpose in one byte before TLS. That byte only selects the
-/// runtime that serves the connection: TLS authenticates the peer and confirms the protocol.
+/// What a connection is used for. The client sends the purpose in one byte before TLS.
+///
+/// The accepting replica needs the byte before the TLS handshake, because it serves snapshots on a separate tokio
+/// runtime, and the other connections on the runtime of its Raft thread. The byte is not authenticated: TLS then
+/// authenticates the peer and confirms the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Votes, heartbeats, read index: small frames.
+    /// Votes, heartbeats, read index requests and pings, in small frames.
     Control,
     /// The log, and writes forwarded to the leader.
     Data,
