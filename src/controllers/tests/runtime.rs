@@ -1,5 +1,5 @@
 //! Tests of the controllers' runtime on a real single replica. The tests change the cluster only by transactions, and
-//! play the scheduler and the agent themselves.
+//! play the scheduler and the node agent themselves.
 //!
 //! A *plan* is the writes of one reconcile. A *reviewer* stands for a cluster's admission webhooks and policies.
 
@@ -194,7 +194,8 @@ async fn a_deployment_from_creation_to_deletion() {
     let mut history = bench.replica.watch(KeyPrefix::resource("default", "", "pods").expect("valid"), start);
     let mut transactions = 0;
     while history.position() < end {
-        // Wait only briefly and check the position again, because after the last change it advances without a batch.
+        // Wait only briefly and check the position again, because after the last change to a Pod the position advances
+        // although no batch arrives.
         let Ok(batch) = tokio::time::timeout(Duration::from_millis(200), history.next()).await else { continue };
         let batch = batch.expect("history");
         let mut events: Vec<Arc<Event>> = batch.events;
@@ -240,8 +241,11 @@ async fn a_deployment_from_creation_to_deletion() {
     bench.end().await;
 }
 
-/// The leader answers heartbeats. When a client requests a run of the controllers, the slots (replicas) of a Workload
-/// leave a failed node without waiting for the grace period. The requests have the bytes that release 0.1.0 sends.
+/// The leader answers heartbeats.
+///
+/// When a client requests a run of the controllers, the slots (replicas) of a Workload, which is Quilt's own kind for
+/// replicated Pods, leave a failed node without waiting for the grace period. The requests have the bytes that quiltd
+/// 0.1.0 sends.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_requested_run_does_not_wait() {
     let bench = Bench::start().await;
@@ -347,7 +351,7 @@ async fn one_transaction_establishes_a_definition() {
     bench.end().await;
 }
 
-/// A CustomResourceDefinition that an earlier release has stored is established by a later release.
+/// A CustomResourceDefinition that an earlier release of quiltd has stored is established by a later release.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn definitions_are_established_after_an_upgrade() {
     let key = key("apiextensions.k8s.io", "customresourcedefinitions", "widgets.example.com");

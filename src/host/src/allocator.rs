@@ -18,8 +18,10 @@ pub struct AllocatorControl {
     pub read_usage: fn() -> Option<AllocatorUsage>,
     /// Returns the bytes that the current thread has allocated, less those that it has freed. The number wraps around.
     pub read_thread_bytes: fn() -> u64,
-    /// Moves the current thread, until it ends, from the arena of its CPU to a single arena that all threads that call
-    /// this function share (decision 33).
+    /// Moves the current thread, until it ends, from the arena of its CPU to a single arena that all callers of this
+    /// function share.
+    ///
+    /// Large requests on any CPU can then reuse each other's freed memory (decision 33 in `docs/decisions/`).
     pub use_shared_arena: fn(),
 }
 

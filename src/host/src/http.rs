@@ -1,5 +1,5 @@
-//! Builds the HTTP clients with which commands call replicas, and turns their failures into errors with hints. The
-//! clients trust only the given CA.
+//! Builds the HTTP clients with which commands call replicas, and turns their failures into errors with hints. Except
+//! for `unverified_client`, the clients trust only the given CA.
 
 use std::error::Error as _;
 use std::sync::Arc;

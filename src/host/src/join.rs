@@ -1,6 +1,8 @@
-//! The new replica's side of joining a control plane. The replica authenticates the control plane by the hash of its CA
-//! certificate, which is part of the replica token. It creates its own private keys, and receives an ID, certificates
-//! and the *root key*, with which replicas encrypt sensitive data.
+//! The new replica's side of joining a control plane.
+//!
+//! The replica authenticates the control plane by the hash of its CA certificate, which is part of the *replica token*,
+//! the credential that an operator creates for a join. The replica creates its own private keys, and receives an ID,
+//! certificates and the *root key*, with which replicas encrypt sensitive data.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,7 +19,9 @@ use crate::tls::files::{self, ReplicaFiles};
 use crate::{http, identity, output};
 
 /// The header with the *feature level* that a new replica supports, a number that says which features replicas may
-/// write to their data. It is not a field of the body, because earlier releases refuse unknown fields.
+/// write to their data.
+///
+/// It is not a field of the body, because earlier releases of quiltd refuse unknown fields.
 pub const FEATURE_LEVEL: &str = "quilt-feature-level";
 
 #[derive(Debug)]
@@ -27,7 +31,8 @@ pub struct Joining {
     pub data_dir: PathBuf,
     pub address: String,
     pub names: Vec<String>,
-    /// The command that creates such a token as the user has given. The hint for a refused token names it.
+    /// The command with which the user can create a new token, such as `quiltd token create`. The error for a refused
+    /// token suggests it.
     pub token_command: &'static str,
 }
 

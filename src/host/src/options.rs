@@ -20,8 +20,8 @@ use crate::identity::names::{self, host_of};
 use crate::machine::is_foreign;
 use crate::ui_port::UiPort;
 
-/// The functions that run a control plane until it is stopped. The binary passes those of `quilt-server` to `quilt-cli`, so that
-/// neither depends on the other.
+/// The functions that run a control plane until it is stopped. The binary passes these functions from the crate
+/// `quilt-server` to the crate `quilt-cli`, so that neither crate depends on the other.
 #[derive(Clone, Copy)]
 pub struct Servers {
     pub replica: fn(&Options) -> anyhow::Result<()>,
@@ -41,11 +41,11 @@ pub struct Options {
     pub members: Vec<(ReplicaId, String)>,
     pub start: Start,
     pub ranges: Ranges,
-    /// The built-in add-ons to apply to the built-in cluster.
+    /// The built-in add-ons to apply to the *built-in cluster*, which is the cluster `default` of every control plane.
     pub add_ons: Vec<BuiltIn>,
     /// A directory of further manifests to apply to the built-in cluster.
     pub add_on_dir: Option<PathBuf>,
-    /// Additional names for the serving certificate.
+    /// Additional DNS names and IP addresses for the *serving certificate*, which clients of the API see.
     pub names: Vec<String>,
     pub kv_api: KvApi,
     /// Bytes of the Raft log to retain for replicas that were offline.
@@ -53,7 +53,7 @@ pub struct Options {
     pub history_window: Duration,
     /// The memory that this process may use. `None` means the limit of its cgroup or host.
     pub memory_limit_bytes: Option<u64>,
-    /// The destinations that webhooks may have.
+    /// The hosts and networks in which a replica may call webhooks.
     pub webhook_allow: Vec<WebhookAllow>,
     /// The networks in which a replica may connect to nodes. If there are none, a new control plane on several hosts
     /// reaches only the nodes of the built-in cluster.
@@ -89,7 +89,8 @@ pub enum Start {
 pub struct PeerAddress {
     pub listen: SocketAddr,
     pub advertise: Option<String>,
-    /// Whether the address in the membership was detected by a restore, rather than chosen by an operator.
+    /// Whether this replica's address in the Raft membership was guessed by a restore from a backup, rather than chosen
+    /// by an operator.
     pub is_provisional: bool,
 }
 

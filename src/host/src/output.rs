@@ -56,8 +56,8 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) {
     Table::new(header).append(rows);
 }
 
-/// A table in kubectl's style: three spaces between columns, no lines. Rows that are added later keep the width of the
-/// earlier ones.
+/// A table in kubectl's style: three spaces between columns, no lines. In rows that are added later, each column is at
+/// least as wide as in the earlier rows.
 pub struct Table {
     /// The header, until it is printed with the first rows.
     header: Option<Vec<String>>,

@@ -8,9 +8,10 @@ use std::sync::OnceLock;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The variable that makes a process stop when its standard input closes. `quiltd dev` sets it for its children, whose
-/// standard input is a pipe that closes when dev exits, even if dev is killed. A replica started by hand from
-/// `dev.json` does not have it.
+/// The variable that makes a process stop when its standard input closes.
+///
+/// `quiltd dev` sets it for its children, whose standard input is a pipe that closes when dev exits, even if dev is
+/// killed. A replica of `quiltd dev` that a user starts by hand does not have the variable.
 pub const STOP_WITH_STDIN: &str = "QUILTD_STOP_WITH_STDIN";
 
 static FROM_TERMINAL: OnceLock<bool> = OnceLock::new();

@@ -131,7 +131,10 @@ fn disturb(world: &mut World, rng: &mut Rng, set: &Key, pods: u64) {
 }
 
 /// After any history, with plans that are never committed and with changes by other writers, each controller plans the
-/// same as the controller of a new leader, which has no tallies. In the end neither plans anything.
+/// same as the controller of a new leader, which has no tallies.
+///
+/// Once the cluster has settled, the new leader plans no writes for the Service, the ReplicaSet, the Deployment or the
+/// disruption budget.
 #[test]
 fn tallies_change_no_plan() {
     for (seed, pods, rounds) in [(1, 6, 60), (2, 6, 60), (3, 12, 60), (4, 215, 25)] {
@@ -176,7 +179,7 @@ fn tallies_change_no_plan() {
             }
 
             // Reconcile the Service once more, so that the next round tests the skipping of EndpointSlices: the
-            // controller skips a slice only after a reconcile has found it to be up to date.
+            // controller skips an EndpointSlice only after a reconcile has found it to be up to date.
             world.plan(works[0].0, &works[0].1);
         }
 

@@ -1,5 +1,8 @@
-//! Tests of Workloads, their slots, and the nodes that their Pods are on. A *slot* is one replica of a Workload. It has
-//! an index and an id, called its *placement id*, and keeps both while its Pod is replaced.
+//! Tests of Workloads (Quilt's own kind for replicated Pods), their slots, and the nodes that their Pods are on.
+//!
+//! A *slot* is one replica of a Workload. It has an index and an id, called its *placement id*, and keeps both while
+//! its Pod is replaced. A slot moves through a *replacement*: a new, unbound Pod that names the old Pod in an
+//! annotation.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -43,7 +46,8 @@ fn a_workload_has_one_slot_per_replica() {
     assert!(after[2..].iter().all(|slot| before.iter().all(|old| old.1 != slot.1)), "new slots, new ids");
 }
 
-/// If two slots name one Pod, the slot with its placement id keeps it, and the other slot gets a new Pod.
+/// If two slots name one Pod, the slot whose placement id the Pod carries keeps the Pod, and the other slot gets a new
+/// Pod.
 #[test]
 fn two_slots_do_not_share_a_pod() {
     let mut world = World::new();
@@ -99,8 +103,8 @@ fn a_slot_keeps_its_id_when_its_pod_is_replaced() {
     assert_eq!(status(&world, &key)["observed_generation"], 2);
 }
 
-/// A node is not ready after 40 s without heartbeats. Its slots move after another 30 s, or not at all if it returns
-/// before.
+/// A node is not ready after 40 s without heartbeats. Its slots move after a grace period of another 30 s, or not at
+/// all if the node returns within that period.
 #[test]
 fn slots_leave_an_unreachable_node_after_the_grace_period() {
     let mut world = World::new();

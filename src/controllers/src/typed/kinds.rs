@@ -1,8 +1,9 @@
 //! Views of whole objects, one for each kind that controllers load, with the group and resource where it is stored. A
 //! *view* borrows an object's JSON, and has one method for each field that controllers read.
 //!
-//! These views cannot wrap an arbitrary JSON value: they come from a [`Loaded`](super::Loaded) object of their kind. Each
-//! row gives a method's name, the function of [`field`] that reads the value, and the path of the field.
+//! These views cannot wrap an arbitrary JSON value: they come from a [`Loaded`](super::Loaded) object of their kind.
+//! The string after a view's name is the API type, against whose schema a test checks the paths. Each row gives a
+//! method's name, the function of [`field`] that reads the value, and the path of the field.
 
 use quilt_values::field;
 use serde_json::{Map, Value};

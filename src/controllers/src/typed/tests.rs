@@ -15,9 +15,9 @@ use super::{kinds, views};
 /// A view as `kinds.rs` or `views.rs` declares it.
 pub(super) struct DeclaredView {
     pub name: &'static str,
-    /// The ends of the names of its types in the kinds table.
+    /// The types that the view wraps, each as a suffix of its name in the kinds table, such as `core.v1.Pod`.
     pub type_names: &'static [&'static str],
-    /// The reader and the path of each method.
+    /// For each method, the name of the function of `field` that reads the value, and the path of the field.
     pub fields: &'static [(&'static str, &'static [&'static str])],
 }
 
@@ -35,7 +35,7 @@ const OTHER_DOCUMENTS: &[(&str, &[&str])] = &[
     ("objects/src/apply/patch/json.rs", &["op"]),
     ("objects/src/rules/validate/core.rs", &["ssh-privatekey"]),
     ("quilt-api/src/agent/register.rs", &["node", "node_id"]),
-    // A list of fields.
+    // This literal is a list of fields, not a path.
     ("values/src/condition.rs", &["status"]),
 ];
 
@@ -143,8 +143,10 @@ fn mentions_view(source: &str, name: &str) -> bool {
     mentions.iter().any(|mention| source.contains(mention))
 }
 
-/// Returns the literal paths of `source` that no type has. A file that uses views is about their types, so only those
-/// count.
+/// Returns the literal paths of `source` that no type has.
+///
+/// If the file uses views other than `Metadata`, or is listed in `UNNAMED_TYPES`, only the types named there and the
+/// types of their parts are searched.
 fn find_unknown_paths<'a>(file: &str, source: &'a str) -> Vec<Vec<&'a str>> {
     let schema = registry().types();
     let mut types = BTreeSet::new();

@@ -1,8 +1,10 @@
 //! Views of the parts of objects, such as a container or a condition, and of fields that several kinds share. A *view*
 //! borrows a JSON value, and has one method for each field that controllers read.
 //!
-//! These views wrap any JSON value. Each row gives a method's name, the function of [`field`] that reads the value, and
-//! the path of the field.
+//! These views wrap any JSON value. An entry has the form `View("group.version.Type") { method: reader = path }`. The
+//! string names the API type, against whose schema a test checks the paths; a view of shared fields names several
+//! types. `reader` is the function of [`field`] that reads the value, and `path` leads from the wrapped value to the
+//! field.
 
 use quilt_values::field;
 use serde_json::{Map, Value};
@@ -46,7 +48,7 @@ views! {
         name: text_or_empty = name,
         state_terminated_exit_code: int = state.terminated.exitCode,
     }
-    /// The cached part of a `CustomResourceDefinition`.
+    /// A `CustomResourceDefinition` as the controllers cache it: an object that has only the field `status`.
     DefinitionOutline("apiextensions.v1.CustomResourceDefinition") {
         status_stored_versions: items = status.storedVersions,
     }

@@ -21,7 +21,7 @@ use crate::view::{ReconcileContext, Urgency, View};
 /// A zone is *partly disrupted* if at least this percentage of its nodes is lost, and at least three, but not all.
 const DISRUPTED_PERCENT: usize = 55;
 const DISRUPTED_NODES_MIN: usize = 3;
-/// Evictions stop in such a zone unless it has more nodes than this.
+/// Evictions stop in a partly disrupted zone with at most this many nodes. In a larger zone they are only slowed.
 const SMALL_ZONE_MAX: usize = 50;
 /// The time between the taints of two nodes in a zone: usually, and when the zone is partly disrupted.
 const INTERVAL_MS: u64 = 10_000;
@@ -36,7 +36,8 @@ const ZONE_LABELS: [[&str; 2]; 2] = [
 
 /// How often a node that is not ready is reconciled, since its taint depends on the state of other nodes.
 const POLL_MS: u64 = 5_000;
-/// How often such a node is reconciled while other nodes are about to send a heartbeat or to reach their timeout.
+/// How often a node that is not ready is reconciled while other nodes are about to send a heartbeat or to reach their
+/// timeout.
 const RETRY_MS: u64 = 1_000;
 /// The counts of nodes are reused for one millisecond per this many nodes. Otherwise the reconcile of each lost node
 /// would count all nodes again, which takes quadratic time when many are lost.
@@ -93,7 +94,7 @@ struct Zone {
     pace: Pace,
     /// The pace if all suspect nodes are lost.
     expected: Pace,
-    /// When evictions ceased to be stopped.
+    /// The last time at which evictions in this zone were stopped, under this leader or an earlier one.
     resumed_ms: u64,
     /// The last node whose taint has passed admission, and when. The write of that taint may still have failed.
     last: Option<(String, u64)>,

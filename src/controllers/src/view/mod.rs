@@ -63,7 +63,8 @@ pub trait Source: Send + Sync {
     /// The state could not be read.
     fn page(&self, prefix: &KeyPrefix, after: Option<&Key>, limit: u32) -> Result<Vec<(Key, Record)>, LoadError>;
 
-    /// The CAs that Pods verify the API with, in PEM format. `None` if only the operator knows them.
+    /// The CAs that Pods verify the API with, in PEM format. `None` if the replica does not know them, as when an
+    /// operator has installed a serving certificate from another CA.
     fn root_ca(&self) -> Option<Arc<str>> {
         None
     }
@@ -122,7 +123,7 @@ impl Default for Allowance<'_> {
 pub struct Settings {
     /// Time without a heartbeat after which a node is not ready.
     pub node_timeout_secs: u64,
-    /// Further time until the Pods of Workloads are moved away from such a node.
+    /// Further time until the Pods of Workloads (Quilt's own kind for replicated Pods) are moved away from such a node.
     pub placement_grace_secs: u64,
     /// Further time until other Pods are evicted from such a node, unless they have tolerations of their own.
     pub pod_toleration_secs: u64,
@@ -130,7 +131,7 @@ pub struct Settings {
     pub api_address: Option<Ipv4Addr>,
     /// The cluster's own range of cluster IPs, once the cluster's record is known.
     pub service_range: Option<Range>,
-    /// The defaults and validation that every replica has.
+    /// The version of the rules for defaults and validation that applies. It is one that every replica supports.
     pub rules: Rules,
     /// Whether controllers may store conditions about lost nodes, such as that their Pods are not ready. That requires
     /// every replica to be of a release that also clears these conditions again.
@@ -208,7 +209,7 @@ impl View<'_> {
         pod.pod().is_some_and(|facts| facts.ready_since.is_some() && !self.is_unavailable(&facts.node))
     }
 
-    /// Whether the node sends no heartbeats, or is an agent that reports that it is not ready.
+    /// Whether the node sends no heartbeats, or runs Quilt's node agent (not a kubelet) and is not ready.
     #[must_use]
     pub fn is_unavailable(&self, node: &str) -> bool {
         !tally::is_available(self.cluster.node(node).map(|node| &**node))

@@ -45,7 +45,7 @@ pub struct AccountReviews {
     /// The questions and answers so far, by account and by the subresource through which that account updates.
     by_account: Mutex<BTreeMap<(&'static str, &'static str), Arc<Reviews>>>,
     rounds: usize,
-    /// The number of writes that reviewers have refused in the last plans of the cluster's other objects.
+    /// The number of writes that reviewers have refused in the latest plans of all other reconciles in this cluster.
     pub(crate) refused_elsewhere: usize,
 }
 
@@ -80,8 +80,8 @@ impl AccountReviews {
         self.work.0 == Controller::Endpoints && key.parts().resource == "endpoints"
     }
 
-    /// Returns the reviews of the controller's usual account. They also tell which requests the webhooks and policies
-    /// match, because that is the same for all accounts.
+    /// Returns the *reviews* (the questions and answers) of the controller's usual account. They also tell which
+    /// requests the webhooks and policies match, because that is the same for all accounts.
     pub(crate) fn of_controller(&self) -> Result<Arc<Reviews>, LoadError> {
         self.of_account(name_usual_account(&self.work), "")
     }
@@ -110,7 +110,8 @@ impl AccountReviews {
     }
 }
 
-/// Returns who sends this request about the object at `key` in Kubernetes: a service account in `kube-system`, or a user.
+/// Returns who would send this request about the object at `key` in Kubernetes: a service account in `kube-system`, or
+/// a user.
 fn name_account(work: &Work, key: &Key, verb: Verb<'_>) -> &'static str {
     let (Verb::Create(object) | Verb::Update { new: object, .. } | Verb::Delete(object)) = verb;
     let manager = field::text_or_empty(object, &["metadata", "labels", MANAGED_BY]);

@@ -60,7 +60,10 @@ impl BuiltIn {
     }
 }
 
-/// Turns a shape into a schema. `traefik-crds.yaml` explains shapes.
+/// Turns a shape into a schema.
+///
+/// A shape is the name of a type, a list with the shape of its items, or a map with the shapes of fields. A map with
+/// the key `$is` has a shape under that key, and its other keys are added to the schema as they are.
 fn build_schema(shape: &Value) -> Value {
     match shape {
         Value::Array(items) => json!({"type": "array", "items": items.first().map(build_schema)}),

@@ -17,7 +17,7 @@ use crate::exit::{Failure, Hinted};
 
 /// How long the writer waits for an event before it checks that the file still exists.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time between attempts to write an event in the strict mode, in which requests are refused meanwhile.
+/// The time between attempts to write an event in the mode `BlockingStrict`, in which requests are refused meanwhile.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The settings of the audit log, from the command line.
@@ -84,8 +84,10 @@ fn read_policy(options: &Options, files: &mut Files) -> Result<Policy, String> {
     Policy::parse(&text).map_err(|error| format!("the audit policy {} is invalid: {error}", path.display()))
 }
 
-/// Opens the log file while no event is waiting, so that a file that cannot be opened raises the audit alarm before an
-/// event is lost. Returns whether opening has failed; `has_failed` is the result of the previous call.
+/// Opens the log file while no event is waiting, so that a file that cannot be opened is reported as an alarm before an
+/// event is lost.
+///
+/// Returns whether opening has failed; `has_failed` is the result of the previous call.
 fn prepare(audit: &Audit, file: &mut LogFile, has_failed: bool) -> bool {
     let opened = file.prepare();
     match &opened {

@@ -48,8 +48,9 @@ pub(crate) fn parse_names(files: impl IntoIterator<Item = (String, u64)>) -> Vec
 /// Returns the backups to delete. Both `all` and the result are sorted with the oldest first.
 ///
 /// The schedule keeps the most recent backups, and the newest backup of each of a number of days and weeks. Only days
-/// and weeks that have a backup count, so nothing expires while no backups are taken. The newest backup up to `now`
-/// always stays. Backups dated after `now`, by a clock that was ahead, do not displace it.
+/// and weeks that have a backup count, so nothing expires while no backups are taken. A backup that would bring the
+/// total size above `bytes_max` expires too. But the newest backup up to `now` always stays. Backups dated after `now`,
+/// by a clock that was ahead, do not displace it.
 pub fn select_expired(all: &[StoredBackup], schedule: &Schedule, bytes_max: u64, now: u64) -> Vec<StoredBackup> {
     let (past, future) = all.split_at(all.partition_point(|backup| backup.taken_at <= now));
 

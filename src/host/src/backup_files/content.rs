@@ -1,5 +1,7 @@
-//! [`Content`] produces the bytes of a backup from a snapshot of the state, and lets a running replica verify a backup
-//! without unpacking a copy.
+//! [`Content`] produces the bytes of a backup from a snapshot of the replicated state, and lets a running replica
+//! verify a backup without unpacking a copy.
+//!
+//! A backup is a header followed by the snapshot's files. Its *manifest* lists these files with their checksums.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -40,7 +42,8 @@ impl Content {
         Ok((length, Box::new(encrypted)))
     }
 
-    /// Checks the hash of the state and the consistency of its rows.
+    /// Checks the hash of the state, and that its rows (the entries of the key-value store) are consistent with each
+    /// other.
     pub fn verify_rows(&self, pace: &Pace) -> anyhow::Result<()> {
         let problems = invariant::violations(&Paced(self.snapshot.open_state()?, pace.clone()))?;
         problems.first().map_or(Ok(()), |first| Err(anyhow::anyhow!("the state is inconsistent: {first}")))

@@ -4,10 +4,10 @@
 //! "QLTCRYP1" | plain length | length, manifest | length, sealed file key | chunks | SHA-256 of all before it
 //! ```
 //!
-//! Lengths have 8 bytes, big-endian. A chunk is 64 KiB of the plain backup under AES-256-GCM, with its offset as the
-//! nonce. The file key is random. It is *sealed* (encrypted) with the control plane's *root key*, with the preceding
-//! header as associated data, so no part can be changed, moved or left out. The checksum reveals damage without the
-//! root key.
+//! Lengths have 8 bytes, big-endian. The *manifest* is the backup's unencrypted description, such as its list of files.
+//! A chunk is 64 KiB of the plain backup under AES-256-GCM, with its offset as the nonce. The file key is random. It is
+//! *sealed* (encrypted) with the control plane's *root key*, with the preceding header as associated data, so no part
+//! can be changed, moved or left out. The checksum reveals damage without the root key.
 
 use std::io::{self, Cursor, Read, Write};
 
@@ -23,7 +23,7 @@ use super::content::{join_chunks, read_up_to};
 const MAGIC: &[u8; 8] = b"QLTCRYP1";
 const CHUNK_BYTES: u64 = 64 << 10;
 const TAG_BYTES: u64 = 16;
-/// The size limit of a field in the header, which is that of a manifest.
+/// The size limit of a field in the header. It is the size limit of a manifest, the largest field.
 const FIELD_BYTES_MAX: u64 = 16 << 20;
 
 /// Returns the length of the encrypted backup, and its bytes. `plain` has `length` bytes.

@@ -143,7 +143,7 @@ fn parse_item(setting: &Setting, item: &Value, written: &str, path: &Path) -> Re
 
     if setting.is_path() && !text.is_empty() {
         // Refuse a leading tilde, unless the path exists with the tilde as a literal directory name. Earlier releases
-        // read it that way, so such a directory may hold data, and stays in use.
+        // of quiltd read it that way, so such a directory may hold data, and stays in use.
         if text.starts_with('~') && !path.with_file_name(&text).exists() {
             return Err(format!("'{}': only a shell expands ~; write the whole path", output::printable(&text)));
         }

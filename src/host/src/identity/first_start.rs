@@ -1,5 +1,7 @@
 //! Creates the first objects of a new control plane, on its first leader: the tenant and the cluster `default`, and the
-//! hashes of the first keys. Every control plane has that cluster, so it is called the *built-in cluster*.
+//! hashes of the first admin key and API key.
+//!
+//! Every control plane has that cluster, so it is called the *built-in cluster*.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -44,7 +44,8 @@ pub struct ReplicaIdentity {
     peer_ca: String,
 }
 
-/// The file `bootstrap.json`. It contains only hashes of keys.
+/// The file `bootstrap.json`. It identifies the control plane, and has the hashes of its first admin key and API key,
+/// but never the keys themselves.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Bootstrap {
     control_plane: String,
@@ -66,8 +67,8 @@ pub struct Bootstrap {
 pub struct Membership {
     pub replica: u64,
     pub address: String,
-    /// Whether a restore has guessed the address. While such a replica is the only one, its address follows
-    /// `--peer-listen`.
+    /// Whether a restore from a backup has guessed the address. While such a replica is the only one, its address
+    /// follows `--peer-listen`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_provisional: bool,
 }
@@ -77,7 +78,10 @@ pub fn bootstrap(file: &Path) -> anyhow::Result<Bootstrap> {
     serde_json::from_str(&files::read_private(file)?).with_context(|| format!("'{}' is invalid", file.display()))
 }
 
-/// Reads the identity for a start. Certificates that expire soon, or lack one of the replica's `own_names`, are renewed.
+/// Reads the identity for a start of the replica.
+///
+/// If the keys of the CAs are in the directory, certificates are renewed first if they are due, or lack one of
+/// `own_names`, the DNS names and IP addresses from the replica's flags.
 pub fn load(data_dir: &Path, id: ReplicaId, own_names: Vec<String>) -> anyhow::Result<ReplicaIdentity> {
     let paths = ReplicaFiles::new(data_dir);
     root_key::check_identity(data_dir)?;
@@ -206,7 +210,8 @@ pub fn write_joined(
     files::write_private(&paths.bootstrap(), &serde_json::to_vec_pretty(&bootstrap)?)
 }
 
-/// Writes `bootstrap.json` for a first replica. It must be written last: it marks the directory as complete.
+/// Writes `bootstrap.json` for one of the replicas with which a control plane starts. It must be written last: it marks
+/// the directory as complete.
 pub fn write_bootstrap(
     paths: &ReplicaFiles,
     control_plane: &str,

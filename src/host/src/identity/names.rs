@@ -1,8 +1,11 @@
-//! Decides which DNS names and IP addresses a replica's serving certificate has.
+//! Decides which DNS names and IP addresses are in a replica's *serving certificate*, which it presents to clients of
+//! the API. Both are called *names* here.
 //!
-//! Besides the names that every certificate has, there are the replica's *own* names, from its flags, and the *shared*
-//! names of all replicas, from the replicated state. Own names are never removed. Shared names are *noted* in a file,
-//! so that they can be removed again.
+//! Besides the names that every certificate has, there are two kinds. A replica's *own* names come from its flags, and
+//! are never removed from its certificate. The *shared* names are a list in the replicated state, which every replica
+//! puts into its certificate. A certificate does not show the kind of a name, so the shared names are also *noted*:
+//! listed in a file beside it. When a name leaves the replicated list, that file tells the replica that it may remove
+//! the name.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -55,7 +58,8 @@ pub fn host_of(address: &str) -> &str {
     unbracketed(address.rsplit_once(':').map_or(address, |(host, _)| host))
 }
 
-/// Returns the names and addresses of this host that the flags of a replica mention. `peer` is its peer address.
+/// Returns the names and addresses of this host that the flags of a replica mention. `peer` is the `HOST:PORT` at which
+/// other replicas reach it.
 pub fn configured(listen: SocketAddr, advertise: Option<SocketAddr>, peer: &str, names: &[String]) -> Vec<String> {
     let addresses = specified(listen.ip()).into_iter().chain(advertise.map(|address| address.ip()));
     addresses.map(|ip| ip.to_string()).chain(parse(host_of(peer)).ok()).chain(names.iter().cloned()).collect()
@@ -80,8 +84,9 @@ pub fn shared_in(paths: &ReplicaFiles) -> anyhow::Result<BTreeSet<String>> {
         return Ok(BTreeSet::new());
     }
 
-    // `quiltd init` of earlier releases wrote no file of shared names, so derive them from the certificate. It has the
-    // replica's host and each `--name`, and the names from `--name` count as shared.
+    // `quiltd init`, which writes the data directories of a new control plane, wrote no file of shared names in earlier
+    // releases, so derive them from the certificate. Such a certificate has the replica's host and each value of the
+    // flag `quiltd init --name`. The values of that flag count as shared.
     let first_replicas = identity::bootstrap(&paths.bootstrap())?.initial_cluster;
     let certificate = files::read(&paths.serving().0)?;
     if first_replicas.is_empty() || !validity::is_issued_by(&certificate, &files::read(&paths.serving_ca())?)? {
@@ -112,8 +117,10 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// Returns all names of the next certificate, and the shared names among them. `present` are the names of the
-    /// current certificate, and `noted` is its shared subset.
+    /// Returns all names of the next certificate, and the shared names among them.
+    ///
+    /// `present` are the names of the current certificate, and `noted` are those of them that are listed in the file of
+    /// shared names.
     pub fn after(&self, present: &[String], noted: &BTreeSet<String>) -> (BTreeSet<String>, BTreeSet<String>) {
         let own = complete(present.iter().filter(|name| !noted.contains(*name)).chain(&self.own));
         let shared = self.shared.as_ref().map_or_else(|| noted.clone(), |shared| shared - &own);

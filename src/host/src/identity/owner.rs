@@ -18,9 +18,10 @@ pub struct Owner {
     data_dir: PathBuf,
     pub control_plane: String,
     pub replica: ReplicaId,
-    /// The ID and address with which the replica joined. `None` for one of the control plane's first replicas.
+    /// The ID and address with which the replica joined. `None` for one of the *first replicas*, with which the control
+    /// plane was created.
     pub joined: Option<Membership>,
-    /// The first replicas, if `quiltd init` wrote the directory.
+    /// The IDs and peer addresses of the first replicas, if `quiltd init` wrote the directory.
     pub initial_cluster: Vec<(ReplicaId, String)>,
     has_data: bool,
 }
@@ -86,8 +87,11 @@ impl Owner {
         }
     }
 
-    /// Refuses a replica token of another control plane. A replica that has joined may keep its `--join` flags, even if
-    /// its token file has since been deleted.
+    /// Checks the *replica token* in `token_file`: the secret with which a replica joins, which names the control plane
+    /// by the hash of its CA.
+    ///
+    /// A token of another control plane is refused. So is any token for a first replica that has never started. A
+    /// replica that has joined may keep its `--join` flags, even if its token file has since been deleted.
     pub fn check_token(&self, token_file: &Path) -> anyhow::Result<()> {
         let paths = ReplicaFiles::new(&self.data_dir);
         let own = ca_hash(&files::read(&paths.serving_ca())?)?;

@@ -1,5 +1,5 @@
-//! Renews the certificates of a replica, long before they expire. The keys stay the same, so each certificate is replaced
-//! in one step. New connections use the new certificates, and open ones continue.
+//! Renews the certificates of a replica long before they expire. The keys stay the same, so each certificate is
+//! replaced in one step. New connections use the new certificates, and open ones continue.
 //!
 //! A replica has a *serving* certificate for clients of the API and a *peer* certificate for other replicas, each from
 //! its own certificate authority (CA). The keys of these two CAs are in the replicated state, encrypted with the *root
@@ -142,7 +142,8 @@ impl Renewal {
         }
     }
 
-    /// Stores the names that `quiltd init` gave this replica, unless the state has had shared names before.
+    /// Stores the shared names that `quiltd init` gave this replica in the replicated state, unless that state has had
+    /// shared names before.
     async fn store_first_names(&self, view: &View) -> anyhow::Result<()> {
         let first = names::shared_in(&ReplicaFiles::new(&self.data_dir))?;
         if !first.is_empty() && Roster::shared_names(view)?.is_none() {
@@ -207,8 +208,8 @@ impl Renewal {
 pub enum Source {
     /// The latest state of the control plane, from a linearizable read.
     Latest,
-    /// This replica's own state, which is stale if the replica was stopped for long. Its files may have newer CAs,
-    /// which it got when it joined.
+    /// This replica's own state, which is stale if the replica was stopped for long. The data directory may have newer
+    /// CAs, which the replica got when it joined.
     Local,
 }
 
@@ -216,7 +217,8 @@ pub enum Source {
 /// `requested_at`, or were issued by a replaced CA. Returns whether any file has changed. Times are in seconds since
 /// the Unix epoch.
 ///
-/// `request` is `(requested_at, wanted)`. Certificates of another CA are left alone: an operator has installed them.
+/// `request` is `(requested_at, wanted)`: the time at which an operator requested a renewal, or 0, and the names for
+/// the serving certificate. Certificates of another CA are left alone: an operator has installed them.
 pub fn renew(
     paths: &ReplicaFiles,
     id: ReplicaId,
@@ -364,7 +366,8 @@ impl CertificateFiles<'_> {
 mod tests {
     use super::*;
 
-    /// A certificate of an earlier release lacks the address of the Service `kubernetes`. A renewal adds that address.
+    /// A certificate from an earlier release of quiltd lacks the address of the Service `kubernetes`. A renewal adds
+    /// that address.
     #[test]
     fn a_missing_name_is_added() {
         let dir = std::env::temp_dir().join(format!("quiltd-renewal-{}", uuid::Uuid::new_v4()));

@@ -1,7 +1,9 @@
-//! Replaces the CAs of a control plane: on schedule, or when an operator asks for it.
+//! Replaces the two CAs of a control plane, on schedule or when an operator asks for it. Clients of the API trust the
+//! *serving* CA, and replicas trust the *peer* CA.
 //!
 //! The leader stores the next CAs in the replicated state. Each replica then switches to them by itself, in any order,
-//! because clients that know only the earlier CAs also accept the certificates of the next CAs.
+//! because the earlier CAs cross-sign the next CAs: clients that know only the earlier CAs also accept the new
+//! certificates.
 
 use std::time::Duration;
 
@@ -66,7 +68,7 @@ pub(super) struct Rotation {
     pub(super) replica: Replica,
     pub(super) root_key: RootKey,
     pub(super) serving_ca: ServingCa,
-    /// The CA bundle that was last published to the ConfigMap of every namespace.
+    /// The CA bundle that was last published to the ConfigMap `kube-root-ca.crt` of every namespace.
     pub(super) published: String,
 }
 

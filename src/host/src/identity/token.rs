@@ -10,7 +10,7 @@ use crate::http;
 pub struct ReplicaToken {
     /// The secret that the joining replica presents. The control plane stores only its digest.
     pub secret: String,
-    /// SHA-256 of the serving CA's certificate (DER), hexadecimal.
+    /// The hexadecimal SHA-256 of the certificate (DER) of the CA that clients of the API trust.
     pub ca_hash: String,
 }
 

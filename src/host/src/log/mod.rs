@@ -31,7 +31,7 @@ const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 /// The crates whose level can be set at run time.
 const PARTS: &str = "quiltd quilt_agent quilt_api quilt_cli quilt_controllers quilt_host quilt_kube_api quilt_native_api \
                      quilt_network quilt_raft quilt_scheduler quilt_server quilt_storage quilt_streams openraft";
-/// The names that crates had in release 0.3.0, which directives may still use, each with a crate that has their code
+/// The names that crates had in quiltd 0.3.0, which directives may still use, each with a crate that has their code
 /// now.
 const EARLIER_NAMES: &[(&str, &str)] = &[
     ("quilt_api", "quilt_kube_api"),
@@ -118,8 +118,10 @@ where
     build_text_layer(writer).json().flatten_event(true).with_span_list(false).fmt_fields(SpanFields)
 }
 
-/// Whether an event may be logged. At `debug` and `trace`, third-party libraries log headers and bodies, which contain
-/// keys. So a library may log at those levels only if the configured directives name it.
+/// Whether an event may be logged.
+///
+/// At `debug` and `trace`, third-party libraries log headers and bodies, which contain keys. So a library other than
+/// openraft may log at those levels only if the configured directives name it.
 fn is_allowed(metadata: &Metadata<'_>) -> bool {
     let target = metadata.target();
     *metadata.level() <= Level::INFO

@@ -74,7 +74,7 @@ impl MakeWriter<'_> for Writer {
         OptionalWriter::none()
     }
 
-    /// Leaves out the lines of libraries below `info`, which may contain keys and objects.
+    /// Leaves out the `debug` and `trace` lines of third-party libraries, which may contain keys and objects.
     fn make_writer_for(&self, metadata: &Metadata<'_>) -> Self::Writer {
         let is_verbose = *metadata.level() > Level::INFO;
         (!is_verbose || metadata.target().starts_with("quilt")).then_some(Line { is_verbose }).into()

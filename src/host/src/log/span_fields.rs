@@ -24,7 +24,7 @@ impl<'writer> FormatFields<'writer> for SpanFields {
         writer.write_str(&object)
     }
 
-    /// A field that is recorded twice is appended twice. A line of the log has only its last value.
+    /// A field that is recorded twice is appended twice. A line of the log shows only the field's last value.
     fn add_fields(&self, current: &'writer mut FormattedFields<Self>, fields: &Record<'_>) -> fmt::Result {
         fields.record(&mut JsonObject(&mut current.fields));
         Ok(())

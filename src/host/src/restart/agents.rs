@@ -1,8 +1,8 @@
 //! Chooses which node agents restart next during a *roll* (a rolling restart).
 //!
 //! Each tenant's agents restart in batches that double in size, and a batch starts when the agents of the previous
-//! batch run again. Tenants advance independently, so one tenant's nodes cannot delay those of another. A roll that has
-//! stopped can be resumed, and each run of it is an *attempt*.
+//! batch run again. Tenants advance independently: one tenant's batch does not wait for another's, except that all
+//! share the limit `BATCH_MAX`. A roll that has stopped can be resumed, and each run of it is an *attempt*.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +29,8 @@ pub fn full_name(agent: &Agent) -> String {
 
 /// Whether an agent has restarted in any attempt of a roll.
 pub fn has_restarted(roll_id: u64, agent: &Agent) -> bool {
-    // An agent reports the roll's ID and attempt as `ROLL.ATTEMPT` after a restart. If it has refused to restart, a
-    // space and the reason follow.
+    // After a restart, an agent's heartbeats report the roll's ID and attempt as `ROLL.ATTEMPT`. If it has refused to
+    // restart, a space and the reason follow.
     agent.report.as_ref().is_some_and(|report| report.starts_with(&format!("{roll_id}.")) && !report.contains(' '))
 }
 
@@ -67,7 +67,8 @@ pub fn advance_batch(roll: &mut Roll, agents: &[Agent], now_ms: u64) {
     }
 }
 
-/// Records a failure of one tenant's `agents`, or chooses their next batch once the previous batch is back.
+/// Records a failure of one tenant's `agents`, or chooses their next batch once each agent of the previous batch has
+/// restarted or was skipped.
 fn advance_tenant(roll: &Roll, steps: &mut AgentSteps, tenant: &str, agents: &[&Agent], now_ms: u64) {
     let is_due = |agent: &&&Agent| !has_restarted(roll.id, agent) && agent.report.is_some();
     let asked: Vec<&Agent> = agents.iter().copied().filter(|agent| steps.batch.contains_key(&agent.id)).collect();

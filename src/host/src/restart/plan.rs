@@ -15,7 +15,8 @@ const SILENCE_MS_MAX: u64 = 2_000;
 /// The feature level of quiltd 0.4.0, the oldest release that can run beside this one.
 pub(super) const OLDEST_RELEASE_LEVEL: u32 = 3;
 
-/// Returns the member's report on restarts: `None` if the member has not reported yet, or if its release is too old.
+/// Returns the member's *report*: its instance, whether it is ready, and its copy of the restart state. `None` if the
+/// member has not reported yet, or if its release is too old.
 pub fn report_of(member: &Member) -> Option<&RestartReport> {
     member.about.as_ref()?.restart.as_ref()
 }
@@ -199,7 +200,7 @@ impl Gate {
     }
 }
 
-/// Whether the replica with this status leads, and only a backup is missing for the feature level to rise.
+/// Whether the replica with this status leads, and may raise the feature level once it has taken a backup.
 pub fn may_raise_level(state: &RestartState, status: &Status) -> bool {
     let levels = status.feature_level.as_deref();
     status.leader == Some(status.id)

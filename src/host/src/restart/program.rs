@@ -27,9 +27,10 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much of the output of a failed check is reported.
 const REASON_CHARS_MAX: usize = 600;
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
-/// The lowest feature level at which a rolling restart into this release is allowed. This release uses the features of
-/// this level even while a lower level is in force, whereas a replica of the previous release would not, so replicas of
-/// the two releases would behave differently.
+/// The lowest feature level at which a rolling restart into this release is allowed.
+///
+/// This release of quiltd always uses the features of that level. If a lower level were in force, replicas of the
+/// previous release would not use them, and so would behave differently from the replicas that have already restarted.
 const ROLLING_LEVEL_MIN: u32 = 2;
 
 static PATH: OnceLock<PathBuf> = OnceLock::new();
@@ -46,7 +47,7 @@ pub enum Role {
 #[derive(Deserialize)]
 struct Version {
     quiltd: String,
-    /// The highest feature level that the program supports. Releases before 0.3.0 do not print it.
+    /// The highest feature level that the program supports. Releases before quiltd 0.3.0 do not print it.
     feature_level: Option<u32>,
 }
 

@@ -24,13 +24,13 @@ impl ReplicaFiles {
         Self { root: data_dir.to_path_buf() }
     }
 
-    /// The CA that clients trust.
+    /// The *serving* CA, which clients of the API trust.
     pub fn serving_ca(&self) -> PathBuf {
         self.root.join("tls/ca.crt")
     }
 
-    /// The key of the serving CA, which only the first replicas have. The first leader stores it in the replicated
-    /// state, encrypted.
+    /// The key of the serving CA. Only the replicas with which the control plane was created have this file. The first
+    /// leader stores the key in the replicated state, encrypted.
     pub(crate) fn serving_ca_key(&self) -> PathBuf {
         self.root.join("tls/ca.key")
     }
@@ -40,18 +40,19 @@ impl ReplicaFiles {
         self.root.join("tls/peer-ca.key")
     }
 
-    /// The CA that other replicas trust.
+    /// The *peer* CA, which other replicas trust.
     pub fn peer_ca(&self) -> PathBuf {
         self.root.join("tls/peer-ca.crt")
     }
 
     /// The hashes of the serving CAs that were replaced, one per line. They let a replica recognise the token with
-    /// which it joined.
+    /// which it joined, because a token names its control plane by such a hash.
     pub(crate) fn former_authorities(&self) -> PathBuf {
         self.root.join("tls/former-ca.sha256")
     }
 
-    /// The names that the serving certificate has only because all replicas share them, one per line.
+    /// The DNS names and IP addresses that the serving certificate has only because all replicas share them, one per
+    /// line.
     pub fn shared_names(&self) -> PathBuf {
         self.root.join("tls/shared-names")
     }
@@ -81,7 +82,7 @@ impl ReplicaFiles {
         self.root.join("admin.key")
     }
 
-    /// The ID of the control plane and hashes of the first keys. It marks the directory as complete.
+    /// The ID of the control plane and hashes of the first admin key and API key. It marks the directory as complete.
     pub fn bootstrap(&self) -> PathBuf {
         self.root.join("bootstrap.json")
     }

@@ -10,8 +10,8 @@ pub fn reported(status: &Status) -> Vec<(u64, Certificate)> {
     members.flat_map(|(id, about)| about.certificates.iter().map(move |one| (id, one.clone()))).collect()
 }
 
-/// Returns the certificates that an earlier CA has issued, and the number of all certificates that replicas renew
-/// themselves.
+/// Returns the certificates that a since replaced CA has issued, and the number of all certificates. Both results cover
+/// only certificates that replicas renew themselves.
 pub fn outdated(status: &Status) -> (Vec<(u64, Certificate)>, usize) {
     let all = reported(status);
     let renewed: Vec<_> = all.iter().filter(|(_, certificate)| certificate.renewed_from.is_some()).collect();

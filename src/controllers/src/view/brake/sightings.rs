@@ -1,8 +1,8 @@
 //! [`Sightings`]: when the leader has first seen each node and each `NoExecute` taint.
 //!
-//! A reconcile of a node may be run again with the same time, for example after it has waited for a webhook. The second
-//! run has to get the same [`NodeNews`], so a change counts as new in every call with the time at which it was first
-//! seen.
+//! A reconcile of a node may be run again, for example after it has waited for a webhook, and then gets the same clock
+//! reading as in its first run. The second run has to get the same [`NodeNews`], so a change counts as new in every
+//! call that passes the time at which the change was first seen.
 
 use std::collections::HashMap;
 

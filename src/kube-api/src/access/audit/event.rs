@@ -1,4 +1,5 @@
-//! [`Event`]: one line of the audit log, in upstream's form: `audit.k8s.io/v1` `Event`.
+//! [`Event`]: one line of the audit log, in the form of upstream Kubernetes: `audit.k8s.io/v1` `Event`. It describes a
+//! request to the Kubernetes API or to the *Quilt API*, the server's own REST API.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -29,7 +30,7 @@ pub(super) const FORBID: &str = "forbid";
 
 /// The longest `auditID`.
 const AUDIT_ID_BYTES_MAX: usize = 64;
-/// The longest `requestURI`, and the longest other text that a client chooses.
+/// The longest `requestURI`. The limit also applies to other texts from a client, except `auditID` and `userAgent`.
 const URI_BYTES_MAX: usize = 4 << 10;
 const USER_AGENT_BYTES_MAX: usize = 1 << 10;
 
@@ -74,7 +75,7 @@ impl User {
         }
     }
 
-    /// Returns a user for a sender that has no identity in the Kubernetes API, such as an agent.
+    /// Returns a user for a sender that has no identity in the Kubernetes API, such as a node agent.
     pub(super) fn named(name: &str, group: &str) -> Self {
         let groups = vec![group.to_owned(), AUTHENTICATED.to_owned()];
         Self { name: name.into(), groups, uid: String::new(), extra: Value::Null }

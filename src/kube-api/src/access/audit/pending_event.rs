@@ -106,7 +106,8 @@ impl PendingEvent {
         {
             let identity = access::identity(operator.principal, Vec::new());
             audit_event.sent_by(&identity);
-            // An admin key with the role `view` is not recorded as allowed here: the handler of the route decides that.
+            // An operator's key with the read-only role `view` is not recorded as allowed here, because the handler of
+            // the route decides whether that role suffices.
             if identity.is_in(access::identity::MASTERS) {
                 audit_event.allowed(String::new);
             }
@@ -176,8 +177,10 @@ impl PendingEvent {
         }
     }
 
-    /// Adds an annotation of a webhook or an admission policy. An existing annotation with the same key is not
-    /// replaced, so that a tenant cannot forge the replica's own annotations.
+    /// Adds an annotation of a webhook or an admission policy.
+    ///
+    /// An existing annotation with the same key is not replaced, so that a tenant's webhook or policy cannot forge the
+    /// annotations that this server sets.
     pub fn annotate_once(&self, key: String, value: String) {
         if let Some(entry) = &self.0 {
             let annotations = &mut entry.found.lock().annotations;
@@ -236,7 +239,7 @@ impl PendingEvent {
         found.request = (self.level() >= Level::Request).then(|| BodyContent::Encoded(body.clone()));
     }
 
-    /// Keeps the body of a request on the Quilt API, if that is to be recorded.
+    /// Keeps the body of a request on the Quilt API (the server's own REST API), if that is to be recorded.
     pub fn received_fields(&self, body: &Map<String, Value>) {
         if self.level() >= Level::Request && !body.is_empty() {
             self.received(&Value::Object(body.clone()).to_string().into());

@@ -1,5 +1,7 @@
-//! [`Policy`]: which requests the audit log records, and how much of them. The file has upstream's format,
-//! `audit.k8s.io/v1` `Policy`: the first rule that matches a request decides.
+//! [`Policy`]: which requests the audit log records, and how much of them.
+//!
+//! The policy file has the format of upstream Kubernetes, `audit.k8s.io/v1` `Policy`: the first rule that matches a
+//! request decides.
 
 use serde::Serialize;
 
@@ -62,7 +64,7 @@ struct GroupResources {
 pub(super) struct Action {
     /// A verb of RBAC for a resource, and the method in lower case for other paths.
     pub(super) verb: String,
-    /// The path within the cluster.
+    /// The URL path. For a non-resource request, it lacks the prefix `/clusters/{id}` that selects a cluster.
     pub(super) path: String,
     pub(super) object: Option<ObjectReference>,
 }

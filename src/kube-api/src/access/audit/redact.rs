@@ -29,7 +29,7 @@ const CREDENTIALS: [&str; 11] = [
     "clientSecret",
 ];
 
-/// Fields of the Quilt API that may contain a Secret.
+/// Fields of the Quilt API (the server's own REST API) that may contain a Secret.
 pub(super) const MANIFESTS: [&str; 5] = ["manifest", "raw_manifest", "normalized_spec", "output", "materials"];
 
 /// The fields in the metadata of a sensitive object that are shown. The manifest of `kubectl apply` and the records of
@@ -205,11 +205,12 @@ pub(crate) fn hide_credential(text: &str) -> &str {
     if may_have_one && looks_secret(text) { HIDDEN } else { text }
 }
 
-/// Whether a text contains a Secret, a private key, a kubeconfig, a token, or a key of this product.
+/// Whether a text contains a Secret, a private key, a kubeconfig, a token, or a credential that quiltd issues, which
+/// begins with a prefix in `KEYS`.
 pub(super) fn looks_secret(text: &str) -> bool {
     const MARKS: [&str; 3] = ["PRIVATE KEY-----", "client-key-data", "current-context"];
     const KEYS: [&str; 7] = ["qc_", "qk_", "qa_", "qj_", "qn_", "qr_", "ql_"];
-    /// Shorter than any secret of this product or signed token.
+    /// Every credential that quiltd issues with such a prefix, and every JWT, is longer than this.
     const LENGTH_MIN: usize = 40;
 
     let contains = |prefix: &str, others: &[u8]| {

@@ -29,10 +29,13 @@ impl AdminKey {
     );
 
     /// Returns the key as a user of the Kubernetes API.
+    ///
+    /// `guards` are the preconditions under which that user's writes commit: that the key's stored record has not
+    /// changed, so that a revoked key cannot write.
     pub(crate) fn identity(self, guards: Vec<Compare>) -> Identity {
         let (user, group) = match self.role {
             AdminRole::Admin => ("quilt:admin", MASTERS.to_owned()),
-            // The servers of APIServices authorize by this group.
+            // Aggregated API servers, which APIServices name, authorize the viewer by this group.
             AdminRole::View => ("quilt:viewer", format!("{GROUP}{}", self.role)),
         };
 

@@ -34,7 +34,8 @@ pub(crate) const fn has_passed(expires_at: u64, now_secs: u64) -> bool {
     expires_at < now_secs
 }
 
-/// Returns the expiry of a new key in cluster time and in Unix seconds: by each clock, the earlier of `asked` and `bound`.
+/// Returns the expiry of a new key in cluster time and in Unix seconds. On each clock it is the earlier of `asked` and
+/// the expiry of `bound`.
 #[must_use]
 pub fn limit_expiry(asked: Option<(u64, u64)>, bound: Option<&Bound>) -> Option<(u64, u64)> {
     let latest = bound.map(|bound| (bound.expires_at_cluster_ms, bound.expires_at));
@@ -48,8 +49,10 @@ pub struct Bound {
     /// The expiry in Unix seconds.
     pub expires_at: u64,
     pub expires_at_cluster_ms: u64,
-    /// Set if the credential is derived from a tenant token: the tenant's *token epoch* at the time when that token was
-    /// issued. The epoch is a counter in the tenant's record, and raising it revokes the credential.
+    /// Set if the credential is derived from a *tenant token*, a tenant's short-lived credential.
+    ///
+    /// It is the tenant's *token epoch* at the time when that token was issued. The epoch is a counter in the tenant's
+    /// record, and raising it revokes the credential.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_epoch: Option<u64>,
     /// The digests of the API keys and admin keys from which the credential is derived. Deleting any of these keys
