@@ -22,7 +22,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(crate) struct HealthChecks {
-    /// The port of each Service and the task that listens on it, keyed by the Service's name.
+    /// The port of each Service and the task that listens on it, keyed by `NAMESPACE/NAME` of the Service.
     servers: BTreeMap<String, (u16, Option<AbortHandle>)>,
     tasks: JoinSet<()>,
 }

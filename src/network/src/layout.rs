@@ -11,7 +11,7 @@ use crate::host::Missing;
 /// The name of the host's end of each Pod's veth pair begins with this prefix.
 pub(crate) const POD_LINK_PREFIX: &str = "veth";
 pub(crate) const VXLAN_LINK: &str = "quiltvx";
-/// The link at which the outgoing packets of Pods queue for the egress limit.
+/// The link at which the outgoing packets of Pods queue for the bandwidth limit `Settings::egress_limit_mbit`.
 pub(crate) const EGRESS_LINK: &str = "quiltout";
 pub(crate) const VXLAN_PORT: u16 = 4789;
 /// The VXLAN network identifier: `qu` in ASCII. Other programs may use the port with other identifiers.
@@ -73,7 +73,7 @@ impl Layout {
         Ok(Self { node, pod_cidr, service_cidr, gateway_port: 0 })
     }
 
-    /// The node's own address in its subnet.
+    /// The node's own address in the subnet of its Pods. The node's bridge has this address.
     pub(crate) fn bridge_address(&self) -> Ipv4Addr {
         nth_address(self.node.subnet, 1)
     }

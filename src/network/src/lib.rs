@@ -2,12 +2,14 @@
 //!
 //! ```text
 //! control plane ──► stored ──┬─► rules (pure) ──► nft          Services, masquerading, policies
-//! Pods of the node ──►       ├─► host::links ───► ip, bridge   routes to other nodes
+//! Pods of the node ──►       ├─► host ──────────► netlink      links, routes to other nodes
 //!                            ├─► health                        health checks of load balancers
 //!                            └─► dns
 //! ```
 //!
-//! [`Node`] is the one task that changes the host. The kernel carries all traffic, so it flows while no agent runs.
+//! The *agent*, quiltd's replacement for the kubelet, uses this crate. [`Node`] is its handle to the one task that
+//! changes the host. The kernel carries the traffic of Pods and Services, so that traffic flows even while no agent
+//! runs.
 //!
 //! Read `layout` (the node's fixed addresses) and `stored` (the input) first, then `node`, and then what it drives:
 //! `rules`, `host`, `dns` and `health`.

@@ -1,6 +1,10 @@
-//! [`Node`] is the agent's handle to the task that keeps the host's network up to date. The task writes the nftables
-//! *table* `ip quilt` and the routes whenever the cluster or the node's Pods change, and restores them if another
-//! program removes them.
+//! [`Node`] is the agent's handle to the task that keeps the host's network up to date.
+//!
+//! The task writes the nftables *table* `ip quilt` and the routes whenever the cluster or the node's Pods change, and
+//! restores them if another program removes them.
+//!
+//! The *cluster's network* is what the control plane tells this node: the address ranges, the other nodes, the
+//! Services, the DNS settings, and the network *policy* of each Pod on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -28,7 +32,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The shorter search interval while a firewall or a conflicting route keeps Pods from being reached.
 const SEARCH_AGAIN_INTERVAL: Duration = Duration::from_secs(10);
-/// For how long a new Pod waits for its policy.
+/// For how long a new Pod waits for the control plane to send its policy.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The file that lists the DNS servers of other nodes, which answer this node's Pods while this agent is down.
 const NAME_SERVERS_FILE: &str = "name-servers";
@@ -52,7 +56,7 @@ pub struct Node {
     pub layout: Arc<Layout>,
     /// The MTU for the links of Pods.
     pub mtu: u32,
-    /// The cluster's complete network, without the `None` entries of a delta.
+    /// The cluster's complete network. Its maps have no `None` values, which stand for removed entries in an update.
     pub cluster: watch::Receiver<Arc<ClusterNetwork>>,
     /// The reason why Pods cannot be reached, with advice. `None` while they can.
     pub problem: watch::Receiver<Option<String>>,
@@ -79,8 +83,8 @@ impl Node {
         let peers = routes::peers(&layout, &stored.cluster.borrow());
         let overlap = routes::check_overlaps(&layout, &peers).await;
         let connected = overlap.clone().and(firewall::check(layout.pod_cidr).await);
-        // A conflicting route of another program prevents the agent's start only if no Pods run yet. Pods that already
-        // run need an agent, even with the conflict.
+        // A conflicting route of another program, or a firewall that drops the packets of Pods, prevents the agent's
+        // start only if no Pods run yet. Pods that already run need an agent even then.
         if routes::pod_links().keys().all(|address| !layout.node.subnet.contains(address)) {
             connected.clone()?;
         }
@@ -206,7 +210,7 @@ struct NetworkTask {
     /// The last error of each step that fails, so that it is logged once.
     errors: BTreeMap<&'static str, String>,
     problem: watch::Sender<Option<String>>,
-    /// Whether the host had a route of its own into the Pod network when it was last searched.
+    /// Whether a route of another program conflicted with the cluster's address ranges at the last check.
     has_overlap: bool,
 }
 
@@ -418,7 +422,8 @@ impl NetworkTask {
         Ok(())
     }
 
-    /// Records the result of a step. Only changes are logged and published as the node's problem.
+    /// Records the result of a step. A result is logged only if it differs from the step's previous one. An error of
+    /// `CONNECT` or `WRITE_RULES` is also published in `problem`.
     fn log(&mut self, step: &'static str, result: &Result<(), impl Display>) {
         match result.as_ref().map_err(ToString::to_string) {
             Ok(()) => {

@@ -39,8 +39,8 @@ async fn finalizers_delay_the_removal() {
     assert_eq!(deleted["details"]["kind"], "deployments");
 }
 
-/// A Pod without a node is removed at once, and the response is a Status that generated clients can decode as a Pod. A
-/// Pod that is bound to a node has a grace period.
+/// A Pod without a node is removed at once, and a client without an `Accept` header gets a Status that names the kind
+/// `Pod`. A Pod that is bound to a node has a grace period.
 #[tokio::test]
 async fn pods_have_a_grace_period() {
     let plane = Plane::start().await;

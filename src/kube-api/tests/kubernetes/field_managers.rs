@@ -132,7 +132,7 @@ async fn options_of_an_apply() {
     plane.patch(&strict, APPLY, &unknown).await.refusal(400, "BadRequest");
 }
 
-/// A Pod with two variables of the same name can be created, and server-side apply works on it.
+/// A Pod with two environment variables of the same name can be created, and server-side apply works on it.
 #[tokio::test]
 async fn duplicate_variables_do_not_stop_an_apply() {
     let plane = Plane::start().await;

@@ -40,7 +40,8 @@ async fn bind(plane: &Plane, collection: &str, role: &str, group: &str) {
     plane.post(&format!("{RBAC}/{collection}"), &binding).await.expect(201);
 }
 
-/// Starts a control plane with these limits. Every user may do everything in the namespace `default`.
+/// Starts a control plane with these limits. Every user of the cluster `c1` may do everything in its namespace
+/// `default`.
 async fn limited_plane(limits: Value) -> Plane {
     let plane = Plane::start().await;
     let namespace = json!({"metadata": {"name": "default"}});
@@ -83,8 +84,10 @@ fn header(response: &TestResponse, name: &str) -> Option<u64> {
     response.headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
-/// Exactly the documented number of writes passes. The next write is refused with `Retry-After`, which client libraries
-/// obey. Other classes of requests, other users and requests that have no limit are still served.
+/// With the default limits, exactly 50 writes pass. The next write is refused with `Retry-After`, which client
+/// libraries obey.
+///
+/// Other classes of requests, other users and requests that have no limit are still served.
 #[tokio::test]
 async fn exactly_the_limit_of_writes_passes() {
     let plane = limited_plane(json!({"enabled": true})).await;
@@ -176,7 +179,8 @@ async fn dry_runs_count_as_reads() {
     }
 }
 
-/// A request for a Lease counts if its body is large, if it changes a large Lease, or if its patch can grow the Lease.
+/// A request for one Lease counts only if its body is large, if it changes a large Lease, or if its patch can grow the
+/// Lease. A list of Leases counts too.
 #[tokio::test]
 async fn only_small_leases_are_free() {
     let plane = limited_plane(json!({"enabled": true})).await;

@@ -1,5 +1,10 @@
-//! Tests fetching logs through the control plane. A node *announces* its address and the digest of its certificate in
-//! its Node object, and has to present that certificate when the control plane connects.
+//! Tests fetching logs through the control plane.
+//!
+//! A node *announces* its address and the digest of its certificate in its Node object, and has to present that
+//! certificate when the control plane connects.
+//!
+//! A node runs either a kubelet or the *agent*, which is quiltd's replacement for the kubelet. The *built-in cluster*
+//! is the cluster `default`, which paths without the prefix `/clusters/{id}` address.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -150,7 +155,8 @@ pub(crate) async fn serve(
     address
 }
 
-/// Stores the Node `n1` as it is after its agent has joined. With an empty `sha256`, it is the Node of a kubelet.
+/// Stores the Node `n1`, which announces `address` and the certificate digest `sha256`, as the Node of an agent. With
+/// an empty `sha256`, it is the Node of a kubelet and announces no digest.
 pub(crate) async fn announce(plane: &Plane, address: SocketAddr, sha256: &str) {
     announce_in(plane, "default", "n1", address, sha256).await;
 }
@@ -273,9 +279,11 @@ async fn nodes_are_reached_only_in_allowed_networks() {
 }
 
 /// Without `--node-allow`, a newly created control plane does not try to reach a tenant's node, unless the control
-/// plane itself has a loopback address. A control plane that was upgraded from an earlier release has no such
-/// restriction, but here refuses the node's loopback address. Nodes of the built-in cluster, which is the operator's
-/// own, are always reached.
+/// plane itself advertises a loopback address.
+///
+/// A control plane that an earlier release of quiltd has created does not need the flag. But the node of this test is
+/// on loopback, and only a control plane that itself advertises a loopback address connects to a tenant's node there.
+/// The node of the built-in cluster, which is the operator's own cluster, is reached in every case.
 #[tokio::test]
 async fn nodes_of_tenants_need_allowed_networks() {
     let node = Pair::new();
@@ -350,7 +358,8 @@ async fn kubelets_have_certificates_of_their_cluster() {
     }
 }
 
-/// An error that is not temporary says what to change, and does not make `kubectl` try again for ten seconds.
+/// An error that is not temporary says what to change, and has no `Retry-After` header, which would make `kubectl` try
+/// again for ten seconds.
 #[tokio::test]
 async fn errors_of_kubelets_name_their_remedy() {
     let control_plane = Pair::new();

@@ -101,7 +101,7 @@ async fn yaml_and_protobuf_bodies() {
     let created = plane.with_body(Method::POST, PODS, "application/yaml", typed).await.expect(201);
     assert_eq!(created["spec"]["volumes"][0]["secret"]["defaultMode"], 256);
 
-    // k8s\0, Unknown{typeMeta{v1, Namespace}, raw: Namespace{metadata{name: "pb"}}}
+    // A Namespace in protobuf: k8s\0, Unknown{typeMeta{v1, Namespace}, raw: Namespace{metadata{name: "pb"}}}
     let mut body = b"k8s\0".to_vec();
     body.extend([0x0a, 15, 0x0a, 2, b'v', b'1', 0x12, 9]);
     body.extend(b"Namespace");

@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 
 use crate::support::{CONFIG_MAPS, OTHER, PODS, Plane, config_map, pod};
 
-/// A request that impersonates a user without permissions is refused, whatever permissions the real client has. The
-/// Quilt API refuses impersonation.
+/// A request that impersonates a user without permissions is refused, whatever permissions the real client has.
+///
+/// The Quilt API, quiltd's own REST API with paths such as `/api/admin`, refuses all impersonation.
 #[tokio::test]
 async fn requests_of_impersonated_users() {
     let plane = Plane::start().await;
@@ -47,7 +48,8 @@ async fn requests_of_impersonated_users() {
     plane.get(&mine).await.expect(200);
 }
 
-/// A deletion where the ConfigMaps `target` and `other` exist, with the expected status and the names that are left.
+/// A DELETE request that is sent while the ConfigMaps `target` and `other` exist, with its expected status and the
+/// names of the ConfigMaps that must be left afterwards.
 struct Case {
     header: (&'static str, &'static str),
     path: &'static str,
@@ -93,7 +95,7 @@ async fn limits_of_deletions() {
         case("/target/status", Value::Null, 404, BOTH),
         header("If-Match", "\"1\"", 400, BOTH),
         header("If-Unmodified-Since", "Thu, 01 Jan 1970 00:00:00 GMT", 400, BOTH),
-        // These are ignored, as in upstream: they do not limit the deletion.
+        // These two headers are ignored, as in upstream Kubernetes: they are not meant to limit a deletion.
         header("X-Remote-User", "nobody", 200, OTHER),
         header("X-HTTP-Method-Override", "GET", 200, OTHER),
         // A collection.

@@ -96,8 +96,11 @@ impl Plane {
         done
     }
 
-    /// Returns the objects that lists below `root` show, without objects that are being deleted, and without the fields
-    /// that every write changes.
+    /// Lists the objects of `COLLECTIONS` in the cluster with the path prefix `root`, which is empty for the cluster
+    /// `default`.
+    ///
+    /// Objects that are being deleted are left out, and so are the objects in such a namespace. The status of each
+    /// object is removed, and so is the metadata that the server maintains, such as `resourceVersion`.
     async fn objects(&self, root: &str) -> Objects {
         let mut objects = Objects::new();
         for (group, plural) in COLLECTIONS.into_iter().rev() {
@@ -132,8 +135,8 @@ impl Plane {
         }
     }
 
-    /// Deletes a namespace, if it exists. With `is_complete` it also deletes all its objects and finalizes it, and
-    /// otherwise deletes only its ConfigMaps and Secrets.
+    /// Deletes a namespace, if it exists. With `is_complete`, all objects in the namespace are deleted too, and the
+    /// namespace is finalized. Otherwise only its ConfigMaps and Secrets are deleted.
     async fn wipe(&self, name: &str, is_complete: bool) {
         let path = format!("{NAMESPACES}/{name}");
         if self.delete(&path, &Value::Null).await.status == 404 {
@@ -254,8 +257,8 @@ async fn an_export_becomes_a_clone_or_a_copy() {
     assert_ne!(after["deployments/copy/web"]["metadata"]["uid"], after["deployments/shop/web"]["metadata"]["uid"]);
 }
 
-/// `serde_json` reserves one key for its own use. It would read an object with that key back as another object, or not
-/// at all.
+/// `serde_json` reserves one key of JSON objects for its own use. It would read an object with that key back as another
+/// object, or not at all.
 #[tokio::test]
 async fn no_write_stores_the_key_that_serde_json_reserves() {
     let plane = Plane::defined().await;

@@ -189,7 +189,7 @@ async fn tokens_of_another_cluster() {
     assert_eq!(review(&plane, token, &[]).await["authenticated"], Value::Null, "the built-in cluster does not know it");
 }
 
-/// A service learns whom a token belongs to, if it is one of the token's audiences.
+/// A TokenReview tells a service whom a token belongs to, but only if the service is one of the token's audiences.
 #[tokio::test]
 async fn reviews_respect_audiences() {
     let plane = Plane::start().await;

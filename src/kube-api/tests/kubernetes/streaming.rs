@@ -148,7 +148,8 @@ async fn refusals() {
     assert!(header.starts_with("HTTP/1.1 403 ") || header.starts_with("HTTP/1.1 404 "), "{header}");
 }
 
-/// Each event is a binary message. A client that also accepts JSON gets text.
+/// In a watch over a WebSocket, a client that accepts only protobuf gets each event as a binary message. A client that
+/// also accepts JSON gets text messages.
 #[tokio::test]
 async fn a_watch_over_websocket_has_protobuf_for_a_client_that_accepts_nothing_else() {
     let plane = Plane::start().await;

@@ -67,7 +67,7 @@ fn cluster(id: &str, tenant: &str) -> Cluster {
         node_cidr_prefix: 24,
         node_timeout_secs: 40,
         placement_grace_secs: 30,
-        // Left unset, as in a cluster that an earlier release has created.
+        // Left unset, as in a cluster that an earlier release of quiltd has created.
         pod_toleration_secs: None,
         pod_security_floor: quilt_api_types::tenants::PodSecurityLevel::Privileged,
         service_cidr: "10.96.0.0/12".into(),

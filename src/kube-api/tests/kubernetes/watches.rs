@@ -147,7 +147,7 @@ async fn check_bookmarks(timeout_secs: u64) -> bool {
     true
 }
 
-/// Only the first event of a Table has column definitions. The old `/watch/` path works.
+/// In a watch that asks for Tables, only the first event has column definitions. The old `/watch/` path works.
 #[tokio::test]
 async fn tables_and_old_paths() {
     let plane = Plane::start().await;
@@ -184,8 +184,8 @@ async fn next_chunk(stream: &mut BodyDataStream) -> Bytes {
     stream.next().await.expect("an event").expect("no error")
 }
 
-/// Watchers share one buffer with the encoded event if they get it with the same type and in the same form (object,
-/// Table or metadata only), whatever their selectors are.
+/// Watchers share one buffer with the encoded event if they get it with the same event type and in the same form
+/// (object, Table or metadata only), whatever their selectors are.
 #[tokio::test]
 async fn an_event_is_encoded_once_for_each_form_and_type() {
     const JSON: &str = "application/json";

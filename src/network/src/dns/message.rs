@@ -1,5 +1,8 @@
 //! Parses a DNS query and builds its response from the cluster's records. It does no IO: a [`Step`] tells the caller to
-//! respond, or to ask the *upstream* name servers of the host.
+//! respond, or to ask *upstream* name servers.
+//!
+//! The upstream servers are those of the host, except for a *stub domain*: a domain for which the cluster's DNS
+//! settings name other servers.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -49,8 +52,9 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
         return Step::Respond(refuse(query, RCODE::FormatError));
     };
 
-    // For a host in the cluster's DNS settings and for a node, only the addresses are answered here. Other records of
-    // such a name, such as MX, come from upstream.
+    // A name outside the cluster's zones can be a static host name in the cluster's DNS settings, or the name of a
+    // node. For such a name, only queries for addresses are answered here. Its other records, such as MX, come from
+    // upstream.
     let wants_address = question.as_ref().is_some_and(|it| matches!(it.qtype, QTYPE::TYPE(TYPE::A | TYPE::AAAA)));
     let find = |name: &str| match look_up(network, name) {
         Lookup::Foreign if wants_address => look_up_host(network, name).map_or(Lookup::Foreign, Lookup::Found),
@@ -107,7 +111,7 @@ pub(super) fn is_response(message: &[u8]) -> bool {
 
 struct ParsedQuery {
     name: String,
-    /// `None` if the question's type or class is unknown to the library.
+    /// `None` if the question's type or class is unknown to `simple_dns`.
     question: Option<Question<'static>>,
     edns_bytes: Option<u16>,
 }
@@ -123,7 +127,8 @@ fn question_end(query: &[u8]) -> Option<usize> {
     (query[4..6] == [0, 1] && query[at] == 0 && at + 5 <= query.len()).then_some(at + 5)
 }
 
-/// Parses a query. The library refuses types that it does not know, so the name is read from a copy whose type is A.
+/// Parses a query. `simple_dns` refuses record types that it does not know, so the name is read from a copy whose type
+/// is A.
 fn parse(query: &[u8]) -> Option<ParsedQuery> {
     let end = question_end(query)?;
     let mut head = query[..end].to_vec();

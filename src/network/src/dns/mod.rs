@@ -1,4 +1,5 @@
-//! The DNS server of a node. It answers for the cluster from memory, and forwards other queries to the host's servers.
+//! The DNS server of a node. It answers for the cluster from memory, and forwards other queries *upstream*: to the
+//! host's name servers, or to those that the cluster's DNS settings name for a domain.
 
 mod message;
 pub(crate) mod neighbours;
@@ -32,7 +33,9 @@ use self::upstream::{Upstream, read_message, write_message};
 const TASKS_MAX: usize = 512;
 /// The share of [`TASKS_MAX`] that one client may use.
 const TASKS_EACH_MAX: usize = 128;
-/// UDP queries may exceed the limits by this factor. They then wait for a socket, for as long as clients wait for a
+/// Forwarded UDP queries may exceed `TASKS_MAX` and `TASKS_EACH_MAX` by this factor.
+///
+/// The additional queries wait for a socket for up to `BACKLOG_TIMEOUT`, which is as long as clients wait for a
 /// response.
 const BACKLOG: usize = 8;
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,7 +47,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// datagrams, and redirect DNS queries to other nodes once the datagrams stop.
 const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Returns the response to a UDP query. `None` if the query is ignored or needs the host's name servers.
+/// Returns the response to a UDP query. `None` if the query is ignored or needs an upstream server.
 #[must_use]
 pub fn answer_datagram(network: &ClusterNetwork, query: &[u8]) -> Option<Vec<u8>> {
     match answer(network, query, Transport::Udp) {
@@ -127,7 +130,8 @@ impl Server {
         Ok(Self { udp: Arc::new(udp), tcp, upstream: Upstream::new(address, resolv_conf) })
     }
 
-    /// Serves until the future is dropped. `cluster` holds the cluster's complete network, not a delta.
+    /// Serves until the future is dropped. `cluster` must hold all of the cluster's nodes and Services, not only the
+    /// latest changes.
     pub async fn serve(self, cluster: watch::Receiver<Arc<ClusterNetwork>>) {
         let resolver = Arc::new(Resolver { cluster, upstream: self.upstream });
         let mut tasks = Tasks::default();

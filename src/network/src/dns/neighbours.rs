@@ -15,13 +15,14 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::layout::{Layout, parse_cidr};
 
 const SERVERS_MAX: usize = 2;
-/// How many new nodes are probed each time, besides those that answered the previous time.
+/// How many further nodes are probed in a round if fewer than `SERVERS_MAX` have answered in the previous round.
 const NEW_CANDIDATES: usize = 4;
 const INTERVAL: Duration = Duration::from_secs(3);
 /// A query for the TXT record of `dns-version.cluster.local`, which a server answers without forwarding.
 const QUERY: &[u8] = b"qu\0\0\0\x01\0\0\0\0\0\0\x0bdns-version\x07cluster\x05local\0\0\x10\0\x01";
 
-/// Keeps `servers` up to date. Each node first probes the nodes whose names follow its own, which spreads the load.
+/// Keeps the list `servers` filled with the DNS servers of other nodes that answer. Each node first probes the nodes
+/// whose names follow its own, which spreads the load.
 pub(crate) async fn follow(
     layout: Arc<Layout>,
     cluster: watch::Receiver<Arc<ClusterNetwork>>,

@@ -1,4 +1,5 @@
-//! Forwards the queries for names outside the cluster to the host's name servers, which it reads from `resolv.conf`.
+//! Forwards the queries for names outside the cluster to the host's name servers, which it reads from `resolv.conf`, or
+//! to servers that the caller names.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,7 +14,7 @@ use tracing::debug;
 
 use super::message::{DATAGRAM_BYTES_MAX, Transport, is_response};
 
-/// How long to wait for each server. Clients wait 5 s in all.
+/// How long to wait for each server. The client that has sent the query waits 5 s in all.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// For how long the servers of the host are used before its `resolv.conf` is read again.
 const REREAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,8 +78,8 @@ impl Upstream {
     /// Asks the servers in order, and returns the first response. As on the host, each query begins with the first
     /// server, because a later one may not know the same names.
     ///
-    /// If `servers` is empty, the host's are asked. `own` is the cluster's DNS address, which is skipped because it
-    /// would send the query back.
+    /// `own` is the cluster IP to which Pods send DNS queries. It is skipped, like this node's DNS server, because the
+    /// query would come back. If `servers` has no other address, the host's name servers are asked.
     pub(super) async fn ask(
         &self,
         query: &[u8],

@@ -46,7 +46,8 @@ pub(super) fn look_up(network: &ClusterNetwork, name: &str) -> Lookup {
     Lookup::Found(records)
 }
 
-/// Returns the addresses of a host in the cluster's DNS settings, or of the node with this name.
+/// Returns the addresses that the cluster's DNS settings give to the static host name `name`, or else the address of
+/// the node with that name.
 pub(super) fn look_up_host(network: &ClusterNetwork, name: &str) -> Option<Vec<Record>> {
     match network.dns.as_ref().and_then(|dns| dns.hosts.get(name)) {
         Some(addresses) => Some(addresses.iter().copied().map(Record::Address).collect()),
@@ -66,7 +67,8 @@ fn look_up_in_domain(network: &ClusterNetwork, labels: &[&str]) -> Option<Vec<Re
         }
         [ref labels @ .., name, namespace, "svc"] => match network.services.get(&format!("{namespace}/{name}")) {
             Some(Some(service)) => look_up_in_service(service, &format!("{name}.{namespace}.svc.{DOMAIN}"), labels),
-            // Helm charts give this name to programs that need a name server, such as nginx.
+            // The name of the Service `kube-dns` resolves even without such a Service, because Helm charts give that
+            // name to programs that need a name server, such as nginx.
             _ if labels.is_empty() && (namespace, name) == ("kube-system", "kube-dns") => {
                 Some(vec![Record::Address(server_address(network)?)])
             }

@@ -1,8 +1,9 @@
 //! Detects a firewall of the host that drops the packets of Pods, which no rule in the agent's own nftables table can
 //! overrule.
 //!
-//! This is a heuristic: a firewall counts as dropping if a base chain ends in a drop, and no rule reachable from that
-//! chain names the address range of Pods.
+//! This is a heuristic: a firewall counts as dropping if a base chain of the hook `input` or `forward` ends in a drop,
+//! and no rule lets Pods through before that. A rule lets them through if it is in the base chain and accepts every
+//! packet, or if it is reachable from that chain, names a range with all Pod addresses, and does not drop.
 
 use std::collections::{BTreeMap, BTreeSet};
 

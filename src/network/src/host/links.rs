@@ -1,5 +1,8 @@
-//! Creates and removes the network interfaces (*links*) of a node: the bridge that has its address in the Pod network,
-//! the VXLAN link to other nodes, and the link whose queue enforces the egress limit.
+//! Creates and removes the network interfaces (*links*) of a node: a bridge, the VXLAN link to other nodes, and the
+//! link whose queue enforces the egress limit.
+//!
+//! The bridge has the node's own address in the Pod network. The *egress limit* caps the bandwidth of all traffic that
+//! Pods send off the node.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,7 +21,7 @@ use crate::layout::{EGRESS_LINK, Layout, VXLAN_ID, VXLAN_LINK, VXLAN_PORT};
 /// The link group by which an agent recognises its own links.
 const GROUP: u32 = 29_045;
 /// The size of the VXLAN headers. The MTU of Pods always leaves room for them, so that the route to a node can change
-/// while they run.
+/// between direct and VXLAN while the Pods run.
 const VXLAN_BYTES: u32 = 50;
 const ETHERNET_MTU: u32 = 1500;
 
@@ -65,7 +68,7 @@ fn find_address(message: &AddressMessage) -> Option<Ipv4Net> {
     })
 }
 
-/// The link that has the node's address.
+/// The host's own link, such as `eth0`, that has the address at which other nodes reach this node.
 #[derive(Debug)]
 pub(crate) struct Uplink {
     pub(super) name: String,
@@ -96,7 +99,8 @@ pub(super) async fn find_index(netlink: &Netlink, name: &str) -> Result<u32, Str
     found.map(|link| link.header.index).ok_or_else(|| format!("there is no link {name}"))
 }
 
-/// Returns the alias of the bridge, which is made from the agent's state directory and identifies that agent.
+/// Returns the text to set as the bridge's interface alias. The text is made from the path of the agent's state
+/// directory, so it identifies that agent.
 pub(super) fn alias(directory: &Path) -> String {
     let path = directory.canonicalize().unwrap_or_else(|_| directory.to_owned());
     let plain = |letter: char| if letter.is_ascii_alphanumeric() || "/.-".contains(letter) { letter } else { '_' };
@@ -104,7 +108,7 @@ pub(super) fn alias(directory: &Path) -> String {
     alias[alias.len().saturating_sub(200)..].to_owned()
 }
 
-/// Returns the alias of the agent that has created the links.
+/// Returns the interface alias of the bridge, which identifies the agent that has created the links.
 pub(super) fn owner(links: &[Link]) -> Option<&str> {
     links.iter().filter(|link| link.is_ours).find_map(|link| link.alias.as_deref())
 }
@@ -217,7 +221,8 @@ async fn add_address(netlink: &Netlink, link: &str, address: Ipv4Net) -> Result<
     request.execute().await.map_err(cannot(format!("give {link} the address {address}")))
 }
 
-/// Deletes the given links that an agent has created. It continues after a failure, and returns the first error.
+/// Deletes those of the given links that an agent has created. It continues after a failure, and returns the first
+/// error.
 pub(super) async fn remove(netlink: &Netlink, links: impl Iterator<Item = &Link>) -> Result<(), String> {
     let mut result = Ok(());
     for link in links.filter(|link| link.is_ours) {

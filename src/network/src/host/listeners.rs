@@ -1,5 +1,7 @@
-//! Finds the TCP ports of a control plane replica that runs on this host, from `/proc`. The replica's API does not tell
-//! an agent at which port the replica listens for the other replicas.
+//! Finds the TCP ports of a control plane replica that runs on this host, from `/proc`.
+//!
+//! The replica's API does not tell an agent at which port the replica listens for the other replicas. But agents and
+//! replicas are the same program, `quiltd`, so the agent looks for other processes with its own name.
 
 use std::collections::BTreeSet;
 

@@ -36,7 +36,8 @@ const ERROR_CHARS_MAX: usize = 400;
 
 pub(crate) const FORWARDING: &str = "ipv4/ip_forward";
 const ROUTE_LOCALNET: &str = "ipv4/conf/all/route_localnet";
-/// This file exists if the agent has switched `route_localnet` on, so that removing the network switches it off again.
+/// This file exists in the node's state directory if the agent has switched the sysctl `route_localnet` on. Removing
+/// the network then switches the sysctl off again.
 const ROUTE_LOCALNET_FILE: &str = "route_localnet";
 
 /// A requirement that the host does not meet: `what` is wrong, and `cure` says how to fix it.
@@ -104,8 +105,10 @@ pub(crate) fn lock() -> io::Result<UnixDatagram> {
     UnixDatagram::bind_addr(&SocketAddr::from_abstract_name("quiltd-network")?)
 }
 
-/// Waits for the lock that `lock` takes. The network task of a `Node` handle that has just been dropped may still hold
-/// it, and would restore the table and the routes that the caller is about to remove.
+/// Waits for the lock that `lock` takes.
+///
+/// The agent's task that maintains the network may have been told to stop but still hold the lock, and would restore
+/// the table and the routes that the caller is about to remove.
 async fn wait_for_lock() -> Result<UnixDatagram, String> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {

@@ -64,8 +64,10 @@ pub(crate) async fn replace(transaction: String) -> Result<(), String> {
     apply(&transaction).await
 }
 
-/// Returns the commands that copy the clients in `listing`, the current sets, into the affinity sets that `transaction`
-/// creates.
+/// Returns the commands that copy the current client addresses into the affinity sets that `transaction` creates.
+///
+/// An *affinity set* is an nftables set of the clients that session affinity keeps at one endpoint. `listing` is the
+/// JSON in which `nft` lists the current sets.
 fn restore_clients(listing: &Value, transaction: &str) -> String {
     let mut commands = String::new();
     for set in listing["nftables"].as_array().into_iter().flatten().map(|object| &object["set"]) {

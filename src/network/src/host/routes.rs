@@ -183,8 +183,10 @@ async fn delete(netlink: &Netlink, to: Ipv4Net) -> Result<(), rtnetlink::Error> 
     netlink.route().del(route_to(to).scope(RouteScope::NoWhere).kind(RouteType::Unspec).build()).execute().await
 }
 
-/// Adds the neighbour entries for a tunnel: the first address of `subnet` stands for its node's VXLAN link, whose
-/// frames are sent to `peer`.
+/// Adds the neighbour entries for a tunnel to `peer`.
+///
+/// The network address of `subnet`, which is the gateway of its route, resolves to the MAC address of the peer's VXLAN
+/// link. Frames for that MAC address are sent to `peer`.
 async fn add_tunnel(netlink: &Netlink, vxlan: u32, subnet: Ipv4Net, peer: Ipv4Addr) -> Result<(), rtnetlink::Error> {
     let neighbours = netlink.neighbours();
     let mac = mac_address(subnet);
@@ -214,8 +216,10 @@ pub(crate) async fn check_overlaps(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ip
     find_overlap(layout, peers, &list(&Netlink::open().map_err(failed)?).await.map_err(failed)?)
 }
 
-/// Lists the routes of other programs into `range`, each as `NETWORK on LINK` with a flag that says whether it could
-/// lead to the subnet of another node.
+/// Lists the routes whose destination lies within `range`, except the agent's own routes and those to single Pods.
+///
+/// Each route is given as `NETWORK on LINK`, with a flag that says whether the route could lead to the Pod subnet of
+/// another node.
 pub async fn list_routes_into(range: Ipv4Net) -> Vec<(String, bool)> {
     let Ok(netlink) = Netlink::open() else { return Vec::new() };
     let is_foreign =

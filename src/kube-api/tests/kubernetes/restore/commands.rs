@@ -20,7 +20,7 @@ use crate::roles::{bind, by, cluster_role, get, rule};
 pub(super) const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 pub(super) const OPERATOR: &str = "system:serviceaccount:default:operator";
 
-/// The group, resource, namespace and name of an object in the built-in cluster.
+/// The group, resource, namespace and name of an object in the cluster `default`.
 pub(super) type ObjectId<'a> = [&'a str; 4];
 
 /// One run of a program.
@@ -58,7 +58,7 @@ impl Run<'_> {
 }
 
 impl Plane {
-    /// Starts a control plane, and waits until the features for restores and for the undo of commands are active.
+    /// Starts a control plane, and waits until its replica has activated `Feature::Commands`, which an undo needs.
     pub(super) async fn undoing() -> Self {
         let plane = Self::defined().await;
         plane.replica.activation(Feature::Commands).await;
@@ -84,7 +84,8 @@ impl Plane {
         self.replica.propose(Txn::new(Vec::new(), vec![op]).by(user), Duration::from_secs(60)).await.expect("stored");
     }
 
-    /// Lists the commands, each as its program and the names of its objects.
+    /// Lists the commands that `query` selects, each as the name of its program and the names of the objects that it
+    /// wrote.
     pub(super) async fn list_commands(&self, query: &str) -> Vec<String> {
         let list = self.get(&format!("/quilt/commands?{query}")).await.expect(200);
         let line = |command: &Value| {
@@ -332,9 +333,9 @@ async fn objects_wait_for_a_webhook_whose_server_comes_back() {
             "admissionReviewVersions": ["v1"],
             "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["*"], "resources": ["configmaps"]}]}]})
     };
-    // With `defer`, an undo postpones the objects whose webhook is down, if it also restores the webhook's server. Here
-    // the undo fails even so: this webhook is called by URL, not through a Service, so no restored object could make it
-    // answer.
+    // With `defer` in its request, an undo postpones the objects whose admission webhook is down, if the undo also
+    // restores the webhook's server. Here the undo fails even so: this webhook is called by URL, not through a Service,
+    // so no restored object could make it answer.
     plane.post(HOOKS, &hooks(server.client_config("/"))).await.expect(201);
     let request = json!({"undo": id, "defer": true});
     assert_refused(plane.post(RESTORE, &request).await, 500, "failed calling webhook");

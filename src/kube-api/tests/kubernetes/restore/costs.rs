@@ -1,5 +1,7 @@
-//! Tests the history of changes, and *restores*, which bring objects back to an earlier state, with large objects. The
-//! memory that such requests take is measured elsewhere, in `costs.rs` of the cluster tests.
+//! Tests how `/quilt/history`, the list of past changes, and *restores*, which bring objects back to an earlier state,
+//! handle large objects.
+//!
+//! The memory that such requests take is measured in `cluster-tests/tests/cluster/costs.rs`.
 
 use std::time::Duration;
 

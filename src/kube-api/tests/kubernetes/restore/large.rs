@@ -1,7 +1,8 @@
 //! Tests *restores*, which bring objects back to an earlier or exported state, when they take several transactions.
 //!
 //! The request stores the list of changes, and a `Finisher` on the Raft leader then proposes the transactions that make
-//! them. Here each transaction is proposed by a new `Finisher`, which, like a new leader, knows only the stored state.
+//! those changes. Here each transaction is proposed by a new `Finisher`, which, like a new leader, knows only the
+//! stored state.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -54,8 +55,9 @@ fn pieces(plane: &Plane) -> usize {
 }
 
 /// The test cancels the restore request after one transaction, then after two, and so on, until the restore has
-/// *begun*, which its progress URL shows by a 202. A request that is cancelled earlier changes no object, and a restore
-/// that has begun is completed by `Finisher`s.
+/// *begun*, which a GET of its progress shows by the status 202.
+///
+/// A request that is cancelled earlier changes no object, and a restore that has begun is completed by `Finisher`s.
 #[tokio::test]
 async fn a_restore_that_is_cut_finishes_or_changes_nothing() {
     let plane = Plane::defined().await;

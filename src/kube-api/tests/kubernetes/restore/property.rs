@@ -1,4 +1,5 @@
-//! A property test: after any writes, a restore to revision R gives the objects that users had at R.
+//! A property test of the *restore*, which brings objects back to an earlier state: after any writes, a restore to
+//! revision R gives the objects that users had at R.
 
 use quilt_test_support::Rng;
 

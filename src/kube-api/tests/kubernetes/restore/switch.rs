@@ -12,7 +12,8 @@ pub(super) const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclai
 pub(super) const VOLUMES: &str = "/api/v1/persistentvolumes";
 const NEW_UID: &str = "5f0c2a00-0000-4000-8000-000000000001";
 
-/// Returns a local volume, a directory on the node `n`, whose claim has this name and uid.
+/// Returns the PersistentVolume `name`, a local directory on the node `n`. Its `claimRef` has the name `claim` and
+/// `uid`.
 pub(super) fn build_volume(name: &str, claim: &str, uid: &Value) -> Value {
     json!({
         "metadata": {"name": name, "annotations": {"pv.kubernetes.io/provisioned-by": LOCAL_VOLUMES}},

@@ -136,7 +136,7 @@ async fn open(plane: &Plane, path: &str, protocols: &str) -> DuplexStream {
     client
 }
 
-/// Sends a message, masked with zeros.
+/// Sends a binary WebSocket message, with a masking key of zeros.
 async fn send(to: &mut (impl AsyncWrite + Unpin), message: &[u8]) {
     let length = u16::try_from(message.len()).expect("short").to_be_bytes();
     to.write_all(&[&[0x82, 0x80 | 126][..], &length, &[0; 4], message].concat()).await.expect("sent");
@@ -297,8 +297,8 @@ async fn port_forwarding_is_taken_out_of_its_websocket() {
     assert!(upload == expected, "{} bytes", upload.len());
 }
 
-/// Subprotocols older than `v5.channel.k8s.io` are passed on to a kubelet's runtime untranslated. A node with a Quilt
-/// agent gets all subprotocols untranslated.
+/// Subprotocols older than `v5.channel.k8s.io` are passed on to a kubelet's runtime untranslated. A node that runs
+/// quiltd's agent in place of a kubelet gets all subprotocols untranslated.
 #[tokio::test]
 async fn what_a_node_knows_is_not_translated() {
     let (with_kubelet, _) = start().await;
