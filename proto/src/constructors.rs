@@ -64,13 +64,14 @@ impl Op {
 }
 
 impl Txn {
-    /// A transaction of `compares` and `ops`. The proposer fills in request id and expiry.
+    /// A transaction of `compares` and `ops`. The replica that proposes the transaction fills in its request id and its
+    /// expiry.
     #[must_use]
     pub const fn new(compares: Vec<Compare>, ops: Vec<Op>) -> Self {
         Self { request_id: None, expires_at_ms: 0, compares, ops, user: String::new(), uses_reserve: false }
     }
 
-    /// Sets the user that the history records as the author of the changes.
+    /// Sets the user who is stored as the author of the changes, for the history of each changed key.
     #[must_use]
     pub fn by(self, user: impl Into<String>) -> Self {
         Self { user: user.into(), ..self }

@@ -1,5 +1,5 @@
-//! [`Event`]: one object change as watchers see it. Events produced by apply and events read back from history are
-//! equal.
+//! [`Event`]: one object change as watchers see it. An event is the same whether the state machine has just produced it
+//! or it is read back from the stored history.
 
 use std::sync::Arc;
 

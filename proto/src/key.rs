@@ -2,7 +2,8 @@
 //!
 //! Each part is encoded as UTF-8 followed by a zero byte; parts never contain a zero byte. So keys sort bytewise by
 //! cluster, group, resource, namespace and name, one cluster is one contiguous range, and no part can be mistaken for
-//! another. The empty cluster is the *tenant range*: tenants, their API keys and the directory of clusters.
+//! another. The keys whose cluster part is empty form the *tenant range*, which holds what belongs to no cluster:
+//! tenants, their API keys and the list of clusters.
 
 use std::fmt;
 
@@ -89,7 +90,7 @@ impl Key {
     /// Decodes a key that was read from disk or received from a peer.
     ///
     /// # Errors
-    /// [`KeyError::Malformed`] when `bytes` are not five UTF-8 parts, each followed by a zero byte.
+    /// [`KeyError::Malformed`] when `bytes` are too long, or are not five UTF-8 parts, each followed by a zero byte.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, KeyError> {
         let has_five_parts = bytes.iter().filter(|byte| **byte == 0).count() == PARTS.len() && bytes.last() == Some(&0);
         if has_five_parts && bytes.len() <= Self::BYTES_MAX && std::str::from_utf8(&bytes).is_ok() {

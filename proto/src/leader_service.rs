@@ -1,8 +1,8 @@
 //! Requests that a replica sends to the Raft leader, and their replies. The services that answer them keep their
 //! data only in the leader's memory, or run only on the leader.
 //!
-//! Replicas of two releases exchange them during a rolling upgrade. They travel as JSON, so a field may be added with a
-//! default, and none may be renamed or removed.
+//! The messages travel as JSON. During a rolling upgrade, the sender and the receiver may run different releases of
+//! `quiltd`. So a field may be added with a default, and none may be renamed or removed.
 //!
 //! *Cluster time* is the clock that Raft leaders stamp on log entries, and that all replicas share.
 
@@ -40,7 +40,8 @@ pub struct HeartbeatsRequest {
     /// Nodes whose last heartbeat is asked for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last: Vec<NodeName>,
-    /// The use of CPU and memory that nodes have measured. Earlier releases ignore this field.
+    /// The use of CPU and memory that nodes have measured. A leader whose release of `quiltd` predates this field
+    /// ignores it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub usage: Vec<ReportedUsage>,
 }
@@ -53,8 +54,8 @@ impl LeaderRequest for HeartbeatsRequest {
 /// The reply to [`HeartbeatsRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatsReply {
-    /// For each node of [`HeartbeatsRequest::last`], its last heartbeat that this leader has received, in seconds since the
-    /// Unix epoch.
+    /// For each node of [`HeartbeatsRequest::last`], its last heartbeat that this leader has received, in seconds since
+    /// the Unix epoch.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last: Vec<Option<u64>>,
 }
@@ -76,7 +77,7 @@ impl LeaderRequest for EventsRequest {
 /// An Event about a Pod, as its node reports it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodEvent {
-    /// The container that the Event is about, or empty.
+    /// The container that the Event is about, such as `spec.containers{main}`, or empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub field_path: String,
     /// What happened, for people.
@@ -164,8 +165,10 @@ impl LeaderRequest for DropClusterRequest {
     type Reply = Done;
 }
 
-/// Reports what a replica has spent of the request budgets of users, and asks for more. A budget is a rate limit for
-/// all replicas together; the leader hands out parts of it.
+/// Reports what a replica has spent of the request budgets of users, and asks for more.
+///
+/// A budget is a rate limit for all replicas together; the leader hands out parts of it, called *grants*. Requests are
+/// counted in periods of fixed length, called *windows*.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BudgetRequest {
     /// A random id of the replica's process, which is new after each start. What a process has spent still counts after
@@ -199,7 +202,7 @@ pub struct BudgetReport {
     /// Requests that the replica may still serve without asking.
     #[serde(default)]
     pub held: u32,
-    /// Increases with each report of this budget. Late reports are ignored.
+    /// Increases with each report of this budget. The leader ignores a report that arrives after a newer one.
     pub sequence: u64,
     /// Whether the replica needs a larger part of the budget.
     #[serde(default)]
@@ -269,7 +272,8 @@ mod tests {
         assert_eq!(decode::<T>(bytes.as_bytes()).expect("readable"), *message);
     }
 
-    /// The bytes that release 0.1.0 sends and reads. They must not change while replicas of that release can be members.
+    /// The bytes that `quiltd` 0.1.0 sends and reads. They must not change while replicas of that release can be
+    /// members.
     #[test]
     fn messages_have_the_bytes_of_the_first_release() {
         let node = |node: &str| NodeName { cluster: "default".into(), node: node.into() };

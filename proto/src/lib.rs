@@ -3,8 +3,8 @@
 //! Ids, revisions, keys, commands, outcomes, records and events, defined once for every crate below the API. This crate
 //! has no clocks, randomness, IO or async, and depends on no other crate of this workspace.
 //!
-//! Read `key` and `revision` first, then `proto/proto/state.proto`, which defines the commands and the stored records, and
-//! then `event`.
+//! Read `key` and `revision` first, then `proto/proto/state.proto`, which defines the commands and the stored records,
+//! and then `event`.
 #![forbid(unsafe_code)]
 #![deny(missing_docs)]
 

@@ -1,13 +1,14 @@
 //! CPU and memory that nodes and their Pods use: what agents measure, and how replicas ask the leader for it.
 //!
-//! Like all requests to the leader, these messages travel as JSON between replicas of two releases. So a field may be
-//! added with a default, and none may be renamed or removed.
+//! Like all requests to the leader, these messages travel as JSON. During a rolling upgrade, the sender and the
+//! receiver may run different releases of `quiltd`. So a field may be added with a default, and none may be renamed or
+//! removed.
 
 use serde::{Deserialize, Serialize};
 
 use crate::leader_service::LeaderRequest;
 
-/// What an agent has measured on its node.
+/// What an agent, the process that runs a node's Pods, has measured on its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeUsage {
     /// Length of the measured interval.
@@ -59,12 +60,12 @@ pub struct ReportedUsage {
     pub usage: NodeUsage,
 }
 
-/// Asks for the latest values of nodes and Pods.
+/// Asks the leader for the latest measurements of nodes and Pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageRequest {
     /// Id of the cluster.
     pub cluster: String,
-    /// Names of nodes.
+    /// The names of the nodes whose usage is asked for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
     /// The Pods whose usage is asked for.

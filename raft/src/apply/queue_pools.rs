@@ -1,5 +1,7 @@
-//! [`QueuePools`]: limits each tenant's share of the reads and writes that are on their way to the leader. A *pool* is
-//! a limited capacity that tenants share: a request takes a part of it, and gives that part back when it ends.
+//! [`QueuePools`]: limits each tenant's share of the reads and writes that are on their way to the leader.
+//!
+//! A *pool* is a limited capacity that tenants share: a request takes a part of it (a `Claim`) in the name of its
+//! tenant (the `Holder`), and gives that part back when the request ends.
 //!
 //! Once a write is sent, it cannot overtake earlier writes on its way into the leader's log. So a large write waits
 //! here, where tenants take turns, and only a few MiB are ahead of any write that has been sent.
@@ -58,7 +60,7 @@ pub(crate) struct QueuePools {
     open_reads: Arc<Pool>,
 }
 
-/// The shares of the pools that a write holds until it has an outcome, even if its caller has left.
+/// The parts of the pools that a write holds until it has an outcome, even if its caller has left.
 #[derive(Debug, Default)]
 pub(crate) struct WriteClaims {
     _open: Option<Claim>,

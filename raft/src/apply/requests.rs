@@ -1,12 +1,13 @@
 //! [`Requests`]: the writes that this replica has accepted from its clients and not yet answered.
 //!
 //! A request is answered when its entry is applied here, which also gives read-your-writes on this replica, or by the
-//! leader's answer when this replica lags. It is reported as *not applied* only on proof from the log: all entries in
-//! which it could have taken effect have been applied, and it was in none.
+//! leader's answer when this replica lags. A request that was sent is reported as *not applied* only on proof from the
+//! log: all entries in which it could have taken effect have been applied, and it was in none.
 //!
 //! Requests are numbered within a *session*, one process lifetime of this replica, so that the state machine applies a
-//! resent request only once. A *leadership* is the period in which one replica leads in one term. A *fenced* request
-//! may be appended only by the leadership that its fence names.
+//! resent request only once. A session is *registered* through the log before its first request, and is *closed* when
+//! another process registers with the same replica id. A *leadership* is the period in which one replica leads in one
+//! term. A *fenced* request may be appended only under one leadership, which is called its *fence*.
 //!
 //! The leader's *meter* checks each write against the budget of its tenant. *Cluster time* is the clock that leaders
 //! stamp on log entries; a request expires by it.
@@ -57,9 +58,10 @@ pub(crate) enum RequestResult {
     Outcome(Outcome),
     /// It had no effect and never will; this is proven.
     NotApplied,
-    /// It had no effect because its leadership ended first; this is proven.
+    /// It had no effect because it was fenced, and that leadership ended first; this is proven.
     NotLeader,
-    /// The leader rejected it at a limit, and it had not been sent before: it had no effect and never will.
+    /// The leader rejected it because the limit with this name was reached, and it had not been sent before: it had no
+    /// effect and never will.
     Overloaded(&'static str),
     /// The leader's meter refused it: it had no effect and never will.
     OverBudget(Box<OverBudget>),
@@ -143,7 +145,7 @@ pub(crate) struct Requests {
 }
 
 fn new_session() -> u64 {
-    // 64 random bits; zero means "none" in messages.
+    // A session id is random and never zero, because zero means "none" in messages.
     host::random_u64().max(1)
 }
 

@@ -27,9 +27,10 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
 /// A snapshot that is not urgent may pause while it is taken, to leave the disk to other writes. This limits the sum of
 /// its pauses.
 const SNAPSHOT_PAUSES: Duration = Duration::from_secs(20);
-/// With snapshots under way, the log may grow to this many times its usual size.
+/// While snapshots are being sent to peers, the log may grow to this many times its usual size.
 const FOR_SNAPSHOTS_MAX: u64 = 8;
-/// How long entries are kept after a snapshot was sent, until its receiver reads the log or the snapshot is resent.
+/// For this long after sending a snapshot has ended, the entries that follow the snapshot are still kept. In this time
+/// the peer starts to receive these entries, or the snapshot is sent again.
 const AFTER_SENDING: Duration = Duration::from_secs(60);
 
 /// Snapshots being sent to peers. Each peer continues in the log after what its snapshot covers.

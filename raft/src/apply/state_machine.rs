@@ -39,7 +39,7 @@ pub(crate) enum SnapshotData {
     Received(Box<dyn SnapshotSink>),
 }
 
-/// The parts that apply notifies.
+/// The parts of the replica that are notified after entries have been applied.
 pub(crate) struct Listeners {
     pub(crate) applied: Arc<Applied>,
     pub(crate) hub: Arc<Hub>,
@@ -49,8 +49,8 @@ pub(crate) struct Listeners {
     pub(crate) written: Arc<Written>,
 }
 
-/// Maximum size of entries that are applied on the Raft thread. Larger batches would delay heartbeats, and are worth
-/// waking another thread.
+/// Maximum size of entries that are applied on the Raft thread. A larger batch would delay heartbeats there, so it is
+/// applied on a blocking thread.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// The replicated state machine of one replica.
@@ -186,8 +186,8 @@ impl Applier {
         });
 
         let began = TypeConfig::now();
-        // These entries may remove old versions that a concurrent read at an earlier revision needs. Announce that first,
-        // so that such a read fails instead of returning an incomplete result.
+        // These entries may remove old versions that a concurrent read at an earlier revision needs. Announce that
+        // first, so that such a read fails instead of returning an incomplete result.
         let changing = listeners.applied.metering().changing();
         listeners.applied.announce_removals(entries.clone());
 

@@ -36,7 +36,7 @@ const CHUNK_BYTES: usize = 512;
 
 /// The real state machine, adapted to three assumptions of the suite.
 ///
-/// Its snapshots are `None` for a state that reads as empty.
+/// The data of a snapshot is `None` if the state is empty.
 struct SuiteMachine {
     machine: StateMachine,
     home: Arc<dyn SnapshotHome>,
@@ -121,8 +121,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SuiteBuilder {
     type SnapshotData = Option<SnapshotData>;
 
     /// One case asks for a snapshot of a state that has applied nothing but a blank entry 0. A replica's entry 0 is its
-    /// membership, so such a state reads as empty. An empty snapshot would hide a lost state and be sent to others, so the real
-    /// builder refuses. The case expects an empty snapshot, which this builder returns.
+    /// membership, so such a state reads as empty. An empty snapshot would hide a lost state and be sent to others, so
+    /// the real builder refuses. The case expects an empty snapshot, which this builder returns.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let own = match self.builder.build_snapshot().await {
             Err(refusal) if self.applied == Some(log_id(0, 0)) => {

@@ -4,7 +4,7 @@ use quilt_proto::{ReplicaId, Revision};
 use quilt_shares::allowance::Exceeded;
 use quilt_state::Unsupported;
 
-/// Why [`crate::Replica::propose`] cannot return a decision.
+/// Why [`crate::Replica::propose`] cannot return the outcome of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// The transaction was not applied and never will be. This is proven, not assumed.
@@ -109,7 +109,7 @@ impl From<ReadError> for WatchError {
     }
 }
 
-/// Why the leader did not answer a service request.
+/// Why a request to one of the services that run only on the leader has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AskError {
     /// No leader answered within the deadline.

@@ -1,4 +1,5 @@
-//! [`Latency`]: a histogram of durations. The simulation has no metrics, so it records nothing there.
+//! [`Latency`]: a histogram of durations. The simulation has no metrics, so in the simulation `Latency` records
+//! nothing.
 
 #[cfg(not(simulated))]
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};

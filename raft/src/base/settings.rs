@@ -21,7 +21,7 @@ pub struct Timing {
 
 impl Default for Timing {
     /// Fails over in well under half a second and still tolerates a slow disk's hiccups. Heartbeats are most of an idle
-    /// replica's work (decision 35).
+    /// replica's work (decision 35 in `docs/decisions`).
     fn default() -> Self {
         Self { heartbeat_ms: 60, election_min_ms: 150, election_max_ms: 250 }
     }
@@ -52,8 +52,8 @@ pub(crate) fn config(cluster: &str, timing: Timing) -> Result<openraft::Config, 
     let config = openraft::Config {
         cluster_name: cluster.to_owned(),
         // The `election` module decides when a leader sends heartbeats and when a follower starts an election.
-        // openraft's own timers must not interfere on a slow host, so its timeouts for heartbeats and vote requests and
-        // its lease are long.
+        // openraft's own timers must not interfere on a slow host, so its lease and its timeouts are long. openraft
+        // uses `heartbeat_interval` as the time limit for the answer to a heartbeat.
         enable_tick: false,
         enable_elect: false,
         heartbeat_interval: ANSWERED_WITHIN_MS,

@@ -1,7 +1,8 @@
-//! [`Stopwatch`]: how long a client's request has spent in each [`Stage`].
+//! [`Stopwatch`]: measures how long a client's API request spends in each [`Stage`], so that the log can say where the
+//! time of a request went.
 //!
-//! The stopwatch is a task-local of the task that serves the request, so no function has to pass it on. Other tasks
-//! measure nothing.
+//! The stopwatch is a task-local of the task that serves the request, so no function has to pass it on. In a task
+//! without a stopwatch, entering a stage does nothing. A request is in exactly one stage at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,35 +22,39 @@ tokio::task_local! {
 /// What a request is doing or waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// The request waits in a queue before it is served.
+    /// The request waits until this replica has capacity or a thread for it.
     Queue,
     /// The body arrives from the client.
     Receive,
-    /// The request waits until this replica has the state that it has to see.
+    /// The request waits until the state on this replica is new enough for the read.
     Read,
-    /// A write is planned and checked.
+    /// The changes of a write are computed from the current state, and validated.
     Admission,
-    /// The request waits for another service.
+    /// The request waits for an admission or conversion webhook, or for an external login service.
     Webhook,
     /// The request waits for a leader, or for the answer to a call that only the leader can serve.
     Forward,
     /// The write has been sent to the leader, and the request waits until a majority has stored it.
     Sync,
-    /// This replica applies the write.
+    /// This replica applies the committed write to its state.
     Apply,
-    /// The response is streamed.
+    /// The response is streamed to the client.
     Send,
+    /// The request is in none of the stages above. It starts in this stage, and returns to it when another stage ends.
     Other,
 }
 
 impl Stage {
-    /// Puts the request of this task into this stage until the guard is dropped. Inside another stage this does
-    /// nothing: the time counts for the outer stage.
+    /// Puts the request that the current task serves into this stage until the guard is dropped.
+    ///
+    /// Returns `None` if the task has no stopwatch, or if the request is already in a stage other than `Other`. The
+    /// time then keeps counting for that stage.
     #[must_use]
     pub fn enter(self) -> Option<StageGuard> {
         Stopwatch::current()?.enter(self)
     }
 
+    /// Runs `work`, and counts its time for this stage.
     pub fn measure<T>(self, work: impl FnOnce() -> T) -> T {
         let _stage = self.enter();
         work()
@@ -65,9 +70,11 @@ impl Drop for StageGuard {
     }
 }
 
+/// The times of one request. Clones share them.
 #[derive(Clone)]
 pub struct Stopwatch(Arc<Mutex<Laps>>);
 
+/// The current stage, when it began, and the time that has been counted for each stage before that.
 struct Laps {
     stage: Stage,
     since: Instant,
@@ -128,7 +135,7 @@ impl Stopwatch {
         self.0.lock().switch(stage, at);
     }
 
-    /// Attributes the time since the last change of stage to `stage`.
+    /// Replaces the current stage by `stage` retroactively: the time since the current stage began counts for `stage`.
     pub(crate) fn correct(&self, stage: Stage) {
         self.0.lock().stage = stage;
     }

@@ -35,13 +35,14 @@ impl TraceId {
         CURRENT.scope(id, work)
     }
 
-    /// Returns the id as the client chose it. Log it as a string, which is escaped, and not with `%`.
+    /// Returns the id as the client chose it. Log it as a string, which `tracing` escapes, and not with the `%` sigil,
+    /// which would log it unescaped.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Creates the leader's span for a request that the replica `from` has taken.
+    /// Creates the leader's span for a request that the replica `from` has received from a client and forwarded.
     fn create_span(&self, from: u64) -> Span {
         tracing::error_span!("request", id = self.as_str(), from)
     }

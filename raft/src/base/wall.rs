@@ -27,8 +27,8 @@ const PRECISION_MS: u64 = 2_000;
 /// Wall time: the time of this host's clock, unless the clocks of a majority of the replicas are all ahead of that
 /// clock or all behind it.
 ///
-/// What a peer has reported is carried forward by the monotonic clock. So a jump of this host's clock is corrected at once,
-/// even while no peer answers.
+/// What a peer has reported is carried forward by the monotonic clock. So a jump of this host's clock is corrected at
+/// once, even while no peer answers.
 pub(crate) struct WallTime {
     origin: Instant,
     /// Pairs of the time that a peer's clock would have shown at `origin` and the peer's id, sorted by time.
@@ -67,7 +67,7 @@ impl WallTime {
         self.correct_time(host::wall_ms(), millis(self.origin.elapsed()))
     }
 
-    /// Returns the corrected time, given that this host's clock shows `own_ms` at `elapsed_ms` after the origin.
+    /// Returns the corrected time, given that this host's clock shows `own_ms` at `elapsed_ms` after `self.origin`.
     fn correct_time(&self, own_ms: u64, elapsed_ms: u64) -> u64 {
         let peers = self.peers.read();
         let clocks = self.voters.load(Ordering::Relaxed).max(peers.len() + 1);
@@ -89,8 +89,10 @@ pub(crate) struct WallClock {
     pub(crate) ahead_ms: i64,
 }
 
-/// Returns the alarms about wrong clocks. Clocks on which a majority agrees count as right. A single clock can only be
-/// compared with cluster time: `behind` is how far it is behind cluster time, while being ahead proves nothing.
+/// Returns the alarms about wrong clocks. Clocks on which a majority agrees count as right.
+///
+/// If `clocks` has only one clock, that clock is compared with cluster time instead: `behind` says how far it is behind
+/// cluster time. Being ahead of cluster time proves nothing.
 pub(crate) fn alarms(clocks: &[WallClock], behind: Duration) -> Vec<String> {
     let mut sorted = clocks.to_vec();
     sorted.sort_unstable_by_key(|clock| clock.ahead_ms);

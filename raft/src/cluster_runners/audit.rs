@@ -1,6 +1,7 @@
-//! [`Audit`]: plays a history of writes and changes of the leader, and compares the index that a runner maintains with
-//! one that is built anew from the stored objects. It serves the property tests of the controllers and of the
-//! scheduler.
+//! [`Audit`]: plays a sequence of writes and of leaderships that begin and end, and compares the index that a runner
+//! maintains with one that is built anew from the stored objects.
+//!
+//! `Audit` serves the property tests of the controllers and of the scheduler.
 //!
 //! A *runner* is the controllers or the scheduler of one cluster, and its *index* is its in-memory view of that
 //! cluster's objects.
@@ -32,7 +33,7 @@ pub struct Audit<R: ClusterRunner> {
     pub describe: fn(&R) -> (Revision, String),
 }
 
-/// A step of a history.
+/// A step of the sequence that an `Audit` plays.
 #[derive(Debug)]
 pub enum AuditStep {
     Write(Op),

@@ -26,7 +26,7 @@ use crate::state::view::Consistency;
 /// again.
 const IDLE_BYTES_MAX: u64 = 2 << 20;
 
-/// The most events that a follower merges into one batch.
+/// `catch_up` stops adding events to a batch once the batch has this many.
 const MERGED_MAX: usize = 2_048;
 
 pub struct Changes {
@@ -41,7 +41,9 @@ pub struct Changes {
     /// Until this time all work counts as urgent and needs no [`Turn`], because that work includes the reaction to the
     /// change for which the runner was loaded.
     urgent_until: Instant,
+    /// The pool from which each `Turn` is taken.
     turns: Arc<Pool>,
+    /// The tenant of the cluster, in whose name turns are taken.
     holder: Holder,
 }
 
@@ -169,13 +171,13 @@ impl Changes {
         Ok(count)
     }
 
-    /// See [`EventStream::position`].
+    /// The revision up to which all changes have been delivered. See [`EventStream::position`].
     #[must_use]
     pub fn position(&self) -> Revision {
         self.events.position()
     }
 
-    /// See [`EventStream::head`].
+    /// The newest revision that this replica has made available to watches. See [`EventStream::head`].
     #[must_use]
     pub fn head(&self) -> Revision {
         self.events.head()

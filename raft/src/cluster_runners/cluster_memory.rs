@@ -26,7 +26,7 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 
 /// From this percentage of the process's memory limit on, the controllers of the largest cluster create nothing.
 const CROWDED_PERCENT: u64 = 70;
-/// From this share of the limit on, the largest cluster is set aside.
+/// From this percentage of the limit on, the largest cluster is set aside.
 const FULL_PERCENT: u64 = 85;
 /// Freed memory stays in the process for a while, and is used again. So after a cluster was set aside, no further
 /// cluster is restricted until the process has grown by this percentage of the limit, or uses more than
@@ -64,7 +64,7 @@ struct Caches {
     aside: BTreeMap<String, Instant>,
     /// The cluster whose controllers create nothing.
     crowded: Option<String>,
-    /// The least that the process has used since a cluster was last set aside.
+    /// The least memory that the process has used since a cluster was last set aside.
     least_bytes: u64,
     is_leading: bool,
 }
@@ -200,7 +200,8 @@ impl ClusterMemory {
         self.caches.lock().aside.values().copied().filter(|until| now < *until).min()
     }
 
-    /// Changes whenever a cluster is set aside, and when all are tried again.
+    /// Returns a channel that signals whenever a cluster is set aside, and when all clusters that were set aside are
+    /// tried again because the role has changed.
     pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         self.set_aside.subscribe()
     }

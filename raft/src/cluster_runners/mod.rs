@@ -1,8 +1,8 @@
 //! [`ClusterRunners`]: runs one task per cluster on every replica, for the controllers and for the scheduler.
 //!
 //! A *runner* ([`ClusterRunner`]) keeps an in-memory *index* of its cluster's objects current wherever it runs, and
-//! acts only on the leader (decision 68). A cluster has no task while it is *paused* (its tenant is disabled) or *set
-//! aside* (its index does not fit into memory).
+//! acts only on the leader (decision 68 in `docs/decisions`). A cluster has no task while it is *paused* (its tenant is
+//! disabled) or *set aside* (its index does not fit into memory).
 //!
 //! - [`task`]: the life of one cluster's runner.
 //! - [`changes`] and [`inbox`]: what a runner receives.
@@ -158,7 +158,8 @@ pub struct ClusterRunners<M> {
     running: Mutex<HashMap<String, RunnerHandle<M>>>,
 }
 
-/// The records that say which clusters are served.
+/// What the stored records of clusters and tenants say about which clusters are served, and the feature level (the
+/// version of commands and formats) in force.
 #[derive(Default)]
 struct Directory {
     clusters: HashMap<String, Bytes>,

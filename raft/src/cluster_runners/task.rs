@@ -28,7 +28,8 @@ use crate::state::view::Consistency;
 
 /// A follower collects changes for this long before it updates an index, so that not every write wakes the runners.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
-/// The check of one cluster holds up the check of the next for at most this long.
+/// A check needs a permit, of which there are only a few. A cluster keeps its permit for at most this long, so that a
+/// slow check does not hold up the checks of other clusters.
 const CHECK_TURN: Duration = Duration::from_millis(20);
 
 type NewRunner<R> = Box<dyn Fn(&str, RunnerInbox<<R as ClusterRunner>::Message>) -> R + Send + Sync>;
@@ -65,7 +66,8 @@ impl<R: ClusterRunner> Common<R> {
 pub(super) enum Cause {
     /// The cluster has changed, or a request needs its runner. The index is loaded at once.
     Change,
-    /// It is not known whether the cluster is idle, or whether work is left. Clusters are checked one after the other.
+    /// It is not known whether the cluster is idle, or whether work is left. The index is loaded only with a permit, so
+    /// that few clusters are checked at a time.
     Check,
 }
 
@@ -75,6 +77,7 @@ pub(super) struct Wake {
     /// The index is loaded as of this revision, so that the runner then receives the changes that have woken the task.
     /// `None` for the newest revision.
     pub(super) from: Option<Revision>,
+    /// The permit for a check; `None` if the cause is a change.
     claim: Option<Claim>,
 }
 
@@ -201,8 +204,8 @@ impl<R: ClusterRunner> Task<R> {
         }
     }
 
-    /// Keeps the index current. A cluster without recent changes notices an election only with its next change, a request or
-    /// the check of all clusters.
+    /// Keeps the index current. A cluster without recent changes notices an election only with its next change, a
+    /// request or the check of all clusters.
     async fn follow(&mut self, runner: &mut R, changes: &mut Changes) -> Result<Followed, RunnerError> {
         let Self { wanted, leader, check_due, .. } = self;
         runner.inbox().discard_requests();

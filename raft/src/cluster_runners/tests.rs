@@ -244,7 +244,8 @@ async fn a_large_cluster_is_never_idle() {
     scene.replica.shutdown().await;
 }
 
-/// A new leader leaves a cluster without changes alone until its check, unless it changes or a request needs its runner.
+/// A new leader leaves a cluster without changes alone until its check, unless it changes or a request needs its
+/// runner.
 #[tokio::test]
 async fn an_election_does_not_wake_a_cluster_without_changes() {
     for (has_index, is_requested) in [(false, false), (false, true), (true, false), (true, true)] {

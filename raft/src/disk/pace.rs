@@ -1,5 +1,5 @@
-//! [`Pace`]: measures how long log syncs take, including the one under way. [`crate::health::disk_policy`] decides what counts as
-//! slow.
+//! [`Pace`]: measures how long log syncs take, including the one under way. [`crate::health::disk_policy`] decides what
+//! counts as slow.
 //!
 //! One thread, the *log writer*, writes and syncs the log, and does one thing at a time. So the time during which any
 //! write waits, divided by the number of syncs, is the duration of one sync: queueing for an earlier sync counts once,
@@ -17,7 +17,7 @@ use super::Instant;
 use crate::base::host;
 use crate::base::types::TypeConfig;
 
-/// How often the pace is sampled.
+/// How often the duration of syncs is sampled.
 pub(crate) const SLOT: Duration = Duration::from_millis(500);
 /// A shorter sync is not slow, so the wait for a CPU is not looked up for it.
 const NOTABLE: Duration = Duration::from_millis(10);

@@ -133,7 +133,8 @@ pub trait SnapshotHome: Send + Sync + 'static {
         tracing::error!(what, "the state is damaged");
     }
 
-    /// Marks the state as damaged since an unknown time, which also discards the snapshots taken from that state.
+    /// Marks the state as damaged and discards this replica's snapshot too. Use it when it is unknown since when the
+    /// state has been damaged.
     fn mark_all_damaged(&self, what: &str) {
         self.mark_state_damaged(what);
     }
@@ -154,7 +155,7 @@ pub trait SnapshotHome: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Why there is no state to start with, if there is none.
+    /// Says why the state is missing and has to be fetched from another replica; `None` if the state exists.
     fn missing(&self) -> Option<String> {
         None
     }

@@ -1,8 +1,9 @@
 //! [`Space`]: tracks the free space on the voters' disks, and refuses writes before any of these disks is full.
 //!
-//! When any voter has less free space than a *reserve*, the leader accepts no new objects, and below three quarters of
-//! the reserve it accepts only deletions. These three quarters are enough to flush, to compact and to recover. Both
-//! limits lift by themselves when there is room again.
+//! The *reserve* is the space that should stay free on each disk. When any voter has less free space than that, the
+//! leader accepts no new objects, and below three quarters of the reserve it accepts only deletions. These three
+//! quarters are enough to flush, to compact and to recover. Both limits lift by themselves when there is room again.
+//! Neither applies to a transaction that sets `uses_reserve`, or to the deletion of a cluster.
 //!
 //! Disks are measured once a second, which is too seldom for fast writes. So the leader also counts the bytes that it
 //! has accepted since the measurements, and never accepts more than the fullest disk had to spare.
@@ -20,9 +21,11 @@ use crate::disk::snapshot::SnapshotHome;
 /// Name of the limit in the error of a refused write.
 pub const DISK_RESERVE: &str = "DISK_RESERVE";
 
-/// Default size of the reserve. Three quarters of it are enough for RocksDB to flush all memtables, and to compact one
-/// table with the ten tables in the next level. On a small disk these three quarters are half of the disk, since a
-/// compaction may rewrite all data.
+/// Default size of the reserve.
+///
+/// Three quarters of the reserve are enough for RocksDB to flush all memtables, and to compact one table with the ten
+/// tables in the next level. On a small disk, a compaction may rewrite all data. So the reserve is then two thirds of
+/// the disk, which makes these three quarters half of the disk.
 pub const DISK_RESERVE_BYTES: u64 = 1 << 30;
 
 /// How often free space is checked.
@@ -59,7 +62,8 @@ impl Room {
         }
     }
 
-    /// Decodes a peer's report; `None` from an earlier release, which sends nothing.
+    /// Decodes a peer's report; `None` for an unknown value, and for the 0 of an earlier `quiltd` release that does not
+    /// report its room.
     pub(crate) const fn from_code(code: u32) -> Option<Self> {
         match code {
             1 => Some(Self::Enough),

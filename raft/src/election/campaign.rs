@@ -1,4 +1,6 @@
 //! [`Elections`]: starts an election when the leader's lease has expired and no other replica has started an election.
+//!
+//! The *lease* is how long the leader may be silent before this replica votes for another.
 
 use std::sync::Arc;
 

@@ -32,7 +32,7 @@ pub(crate) struct Delays {
 struct RecentDelays {
     /// When each delay occurred, and how long it was.
     late: VecDeque<(Instant, Duration)>,
-    /// When short-lived leaderships ended.
+    /// When short-lived leaderships ended: those whose leader was replaced soon after its election.
     short: VecDeque<Instant>,
 }
 
@@ -163,7 +163,8 @@ mod tests {
         (Delays::new(Timing::default()), TypeConfig::now())
     }
 
-    /// On a calm host, where no delay exceeds a heartbeat, and after a single outlier, the configured times apply.
+    /// On a calm host, where no delay exceeds the heartbeat interval, and after a single outlier, the configured times
+    /// apply.
     #[test]
     fn a_calm_host_uses_the_configured_times() {
         let (delays, began) = delays();

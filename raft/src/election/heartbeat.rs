@@ -21,6 +21,8 @@ use crate::transport::promise::Promise;
 
 /// The time until which a quorum votes for no other replica, by the followers' promises and by what openraft has seen
 /// acknowledged; `None` when no quorum has answered. In a joint configuration each part needs its own quorum.
+///
+/// `shortest` is the shortest lease, for which an acknowledgement counts as a promise.
 pub(crate) fn promised_until(
     metrics: &Metrics,
     shortest: Duration,
@@ -157,8 +159,8 @@ impl Heartbeats {
         let until = promised_until(&metrics, shortest, |id| self.peers.promise(id)).unwrap_or_else(first_answers);
         self.lease.lead(metrics.vote, now, until);
 
-        // Without a quorum, stay silent for twice the longest lease: long enough for every follower's lease to expire
-        // and for one of the followers to be elected.
+        // Without a quorum, stay silent for twice the longest lease that a follower has promised: long enough for every
+        // follower's lease to expire and for one of the followers to be elected.
         let leases = metrics.membership_config.voter_ids().filter_map(|id| self.peers.promise(id));
         let silence = leases.map(|promise| promise.lease).fold(shortest, Duration::max) * 2;
         if sends_heartbeats(now, until, silence) { Next::Send } else { Next::Silence }

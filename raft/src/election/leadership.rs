@@ -4,6 +4,8 @@
 //! starts from a state that holds everything earlier leaders committed. The leadership is withdrawn on a higher vote,
 //! when no quorum has acknowledged this leader within its lease, or when this leader asks another replica to take over,
 //! whichever comes first.
+//!
+//! The *lease* is the time for which a quorum has promised, in its answers to heartbeats, to vote for no other replica.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

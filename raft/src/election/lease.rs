@@ -43,9 +43,10 @@ struct LeaseState {
     postponed: Instant,
     /// Another replica has a more complete log and should start an election first.
     lacks_entries: bool,
-    /// Until then this replica stands for election because the leader's process has ended.
+    /// Until this time, this replica stands for election because the leader's process has ended.
     stands_until: Instant,
-    /// Whether the disk is good enough to lead.
+    /// Whether this replica may start an election. False while it lets other voters go first, because their disks or
+    /// their connections are better.
     may_campaign: bool,
     /// Whether this replica refuses to vote, because its log may lack entries that it has acknowledged.
     abstains: bool,
@@ -70,7 +71,8 @@ impl Lease {
         Self { delays, state: Mutex::new(state), sooner: Notify::new(), is_silent: AtomicBool::new(false) }
     }
 
-    /// The configured lease, which applies on a host where timers and heartbeats are not delayed.
+    /// The shortest lease, which is the configured one. It applies on a host where timers and heartbeats are not
+    /// delayed.
     pub(crate) fn shortest(&self) -> Duration {
         self.delays.shortest_lease()
     }

@@ -6,6 +6,9 @@
 //! start an election at once. Otherwise the followers start elections one after the other, in the order of their ids
 //! (their *rank*), and only if the leader stays silent for the shortest lease. Pre-vote makes a mistaken attempt
 //! harmless.
+//!
+//! The *lease* is how long the leader may be silent before a follower votes for another replica. It grows on a busy
+//! host; the *shortest lease* is the configured one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +26,8 @@ use crate::transport::Peers;
 
 /// Time between two candidates, so that the first has its votes before the second asks, on a fast network.
 const STAGGER: Duration = Duration::from_millis(20);
-/// How much later a replica starts its election when its disk is slow or nearly full.
+/// How much later a replica starts its election when its disk is slow or nearly full, or when it cannot reach a
+/// majority.
 const WORSE_DISK_DELAY: Duration = Duration::from_secs(1);
 /// How often a follower looks for proof that the leader's process has ended, and checks whether its turn to start an
 /// election has come.
@@ -81,7 +85,7 @@ async fn still_follows(raft: &Raft, leader: u64) -> bool {
     vote.is_ok_and(|vote| vote.committed && vote.leader_id.voted_for == leader)
 }
 
-/// For half a lease after the reset, starts elections if the leader's process has provably ended.
+/// For half of the shortest lease after the reset, starts elections if the leader's process has provably ended.
 async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Instant, lease: &Lease, disk: &Disk) {
     let until = reset_at + lease.shortest() / 2;
     let mut turn = None;
@@ -138,7 +142,7 @@ async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
         let lease_end = last_message.unwrap_or(reset_at) + lease;
         let Some(rank) = rank_under(raft, leader) else { return };
 
-        // A replica with a worse disk lets all other voters go first.
+        // A replica with a worse disk, or one that cannot reach a majority, lets all other voters go first.
         let campaigns_last = priority::campaigns_last(disk, &raft.metrics().borrow_watched(), peers);
         let disk_delay = if campaigns_last { WORSE_DISK_DELAY } else { Duration::ZERO };
         let stagger = measure_stagger(raft, peers);

@@ -1,4 +1,7 @@
-//! [`DiskWatch`]: measures the disk all the time, and acts on what [`super::disk_policy`] decides.
+//! [`DiskWatch`]: measures the syncs of the Raft log all the time, and acts on what [`super::disk_policy`] decides.
+//!
+//! A leader with a slow disk transfers leadership, and a follower with a slow disk lets other voters start an election
+//! first. The task ends when the disk has stalled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +22,10 @@ use crate::leader::membership::Membership;
 use crate::transport::Peers;
 use crate::transport::liveness::{alive, matched_index};
 
-/// A replica whose disk is slow, or has less room than another's, starts an election only after this many times the
-/// usual time without a leader: by then no other replica is going to start one.
+/// A replica whose disk is slow, or has less room than another's, or that cannot reach a majority, starts an election
+/// only after this many times `DiskWatch::election`.
+///
+/// If there is no leader by then, no other replica is going to win.
 const RELUCTANCE: u32 = 4;
 
 /// The task that watches the disk, with the parts that it measures and controls.
@@ -138,7 +143,7 @@ impl DiskWatch {
         handing_over.await;
     }
 
-    /// Lets other replicas start an election first while their disks are better.
+    /// Lets other replicas start an election first while their disks or their connections are better.
     fn hold_back(&self, campaigns_last: bool, reluctance: &mut Reluctance) {
         if !campaigns_last && reluctance.campaigns {
             return;

@@ -18,7 +18,8 @@ use crate::request::read::ReadIndex;
 use crate::state::applied::Applied;
 use crate::transport::{Peers, SLOW_ROUND_TRIP, liveness};
 
-/// A confirmation is slow after this many steps.
+/// A confirmation is slow after this many steps. The leader is then reported as slow, unless the round trip to a
+/// majority is long anyway.
 const SLOW_STEPS: u32 = 2;
 
 /// A voter is logged as silent after this many checks in a row.

@@ -2,7 +2,9 @@
 //! better without that leader.
 //!
 //! Heartbeats and reads are small and need no disk, so they succeed over a link that drops large packets, and with a
-//! disk that hangs. So once a second, a *step*, each replica looks at what has become of real writes.
+//! disk that hangs. So each replica looks at what has become of real writes once in every *step*, which is one second.
+//!
+//! Commits that *stall* are only reported. Entries that are *stuck* make the leader step down.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -58,6 +60,7 @@ struct Sample {
     is_replaceable: bool,
     /// Whether a majority has applied more than the leader.
     is_overtaken: bool,
+    /// Whether a majority reports that the leader is slow to answer their requests for a read index.
     has_slow_reads: bool,
 }
 
@@ -190,7 +193,7 @@ impl ProgressWatch {
         let count =
             |holds: &dyn Fn(u64, &PeerReport) -> bool| others.iter().filter(|(id, report)| holds(*id, report)).count();
 
-        // A follower is busy if it waits for its disk or for a snapshot. A follower that runs release 0.4.0 does not
+        // A follower is busy if it waits for its disk or for a snapshot. A follower that runs `quiltd` 0.4.0 does not
         // report this, and always counts as busy.
         let is_busy = |report: &PeerReport| {
             report.health.is_syncing || report.health.last_log_id.is_none_or(|last| Some(last) < metrics.purged)

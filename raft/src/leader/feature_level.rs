@@ -25,7 +25,7 @@ use crate::transport::Peers;
 const TICK: Duration = Duration::from_secs(1);
 /// Time limit for the command that raises the level to be applied. After a timeout, the next check tries again.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
-/// This release, which is stored with a raised level to name a release that supports that level.
+/// The version of this `quiltd`. It is stored with a raised level, to name a release that supports that level.
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// A switch that keeps this replica from raising the feature level while it is set.
@@ -73,7 +73,7 @@ impl Levels {
         self.check(id, asked.map_err(|_| AdminError::Stopped)?)
     }
 
-    /// Like [`Self::admit`], for a member, by its last report.
+    /// Like [`Self::admit`], but for a member: uses the level from its last periodic report instead of asking it.
     pub(crate) fn admit_member(&self, id: u64) -> Result<(), AdminError> {
         self.check(id, self.peers.report(id).map(|report| report.feature_level))
     }

@@ -1,6 +1,9 @@
-//! [`Housekeeping`]: the leader's cleanup of the state. It *expires* keys, *compacts* old history, *sweeps* the rows of
-//! dropped clusters, and finally *forgets* the marks that say that these clusters were dropped. Each step is a bounded
-//! command in the log, proposed only when there is work.
+//! [`Housekeeping`]: the leader's cleanup of the state. Each step is a bounded command in the log, proposed only when
+//! there is work.
+//!
+//! The leader *expires* keys whose time is up, and *compacts* history by removing old versions of objects. A *dropped*
+//! (deleted) cluster has a *mark*, a row that says that the cluster is gone. The leader *sweeps* such a cluster by
+//! removing its other rows, and finally *forgets* it by removing the mark.
 //!
 //! A cluster's *floor* is the revision up to which its history has been compacted. The *window* is the time for which
 //! history is kept. *Cluster time* is the clock that leaders stamp on log entries, by which keys expire.
@@ -31,7 +34,7 @@ use crate::state::history::{Floors, SAMPLE_EVERY_MS, Window, Written};
 
 /// How often to check for work.
 const TICK: Duration = Duration::from_secs(1);
-/// How long history is kept while a disk is full, so that deletions make room.
+/// How long history is kept while a voter's disk is nearly full, so that deletions make room.
 const WINDOW_ON_FULL_DISK: Duration = Duration::from_secs(600);
 /// Time limit for one command to be applied; the next round retries.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);

@@ -35,13 +35,14 @@ const LEFT_BEHIND: &str = "it does not keep up with the log";
 
 /// How long a new leader waits before it completes a membership change that the previous leader left half done.
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
-/// How long to wait for the next leader's first answer.
+/// How long a transfer of leadership waits for an answer from the voter that is to take over.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// How long a change waits for the voters that it relies on to receive what is committed. After this time the change is
 /// refused, but the voters keep catching up, so a retry may succeed.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 
-/// A learner does not become a voter while a sync of its log takes this long, and several times as long as the leader's.
+/// A learner does not become a voter while a sync of its log takes this long, and several times as long as the
+/// leader's.
 const SLOW_SYNC: Duration = Duration::from_millis(250);
 const TIMES_SLOWER: u32 = 3;
 /// Within this time the voters have dialled a running learner, and have reported to the leader whether they could
@@ -317,8 +318,10 @@ impl Membership {
         Ok(to)
     }
 
-    /// Chooses among the other voters that answer and keep up: the one with the most disk room, then the healthiest (in
-    /// service, connected to a majority, no slow disk), then the one with the longest log.
+    /// Chooses among the other voters that answer and keep up.
+    ///
+    /// Prefers the one with the most disk room, then the healthiest (serving its clients, connected to a majority, no
+    /// slow disk), then the one with the longest log.
     fn choose_successor(&self, metrics: &Metrics, voters: &BTreeSet<u64>) -> Option<u64> {
         let others = voters.iter().copied().filter(|id| *id != self.id && alive(metrics, &self.peers, *id));
         let able = others.filter(|id| !is_left_behind(metrics, &self.peers, *id));
@@ -500,7 +503,8 @@ fn find_majority_without(
     }))
 }
 
-/// Whether a member lacks committed entries, and has done so for long enough to stop serving. It may still answer heartbeats.
+/// Whether a member lacks committed entries, and reports that it has not served its clients for several seconds. It may
+/// still answer heartbeats.
 fn is_left_behind(metrics: &Metrics, peers: &Peers, id: u64) -> bool {
     let committed = metrics.cluster_committed.as_ref().map(|id| id.index);
     let is_out_of_service = peers.fresh_report(id).is_some_and(|report| report.health.is_out_of_service);

@@ -1,9 +1,9 @@
 //! [`LogGuard`]: notices that a data directory was put back to an earlier state, as by a VM snapshot.
 //!
 //! Raft assumes that no replica forgets what it has acknowledged. A reverted replica can elect a leader that lacks
-//! committed entries. So a leader remembers what each peer has acknowledged, and reports that back to the peer. A
-//! replica whose log is shorter than what it has acknowledged records the loss on its disk, and stops; its next start
-//! repairs the log like a damaged one ([`crate::repair::rebuild`]).
+//! committed entries. So a leader remembers what each peer has acknowledged, and tells the peer in its *report*, the
+//! answer to a periodic ping. A replica whose log is shorter than what it has acknowledged records the loss on its
+//! disk, and stops; its next start repairs the log like a damaged one ([`crate::repair::rebuild`]).
 //!
 //! If no report reached the reverted replica in time, the replicas that still have the lost entries find a *conflict*
 //! between these entries and the new leader's log. These replicas keep their data, and take no part in Raft until an
@@ -79,9 +79,11 @@ impl LogGuard {
         last >= committed && !self.lease.abstains()
     }
 
-    /// Whether the entries that a peer has applied may be used to prove that this replica's log lacks entries. These
-    /// entries prove nothing if the peer has a conflict itself, or if the peer's membership is from before this replica
-    /// joined: a peer that was reverted so far may have been the only voter then, and commits entries on its own.
+    /// Whether the entries that a peer has applied may be used to prove that this replica's log lacks entries.
+    ///
+    /// These entries prove nothing if the peer has a conflict itself, or if the peer's membership is from before this
+    /// replica joined: a peer that was reverted to such an early state may consider itself the only voter, and commit
+    /// entries on its own.
     fn is_evidence(&self, report: &PeerReport) -> bool {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.log_id().map(|id| id.index);
         let is_from_before = report.health.excluded_at.is_some_and(|index| Some(index) < membership);
@@ -149,7 +151,10 @@ impl LogGuard {
         self.stop_on_failure(flushed);
     }
 
-    /// Whether a leader's request fits what this replica has applied. openraft does not compare committed entries.
+    /// Whether a leader's request is consistent with the entries that this replica has applied. Records a conflict if
+    /// it is not.
+    ///
+    /// openraft itself assumes that committed entries match, and does not compare them.
     pub(crate) fn admits(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let term = request.vote.leader_id.term;
         let applied_term = self.applied.mark().term;

@@ -2,15 +2,16 @@
 //! peer's state. A replica that has lost log entries replaces them by a state that covers them. If the state is ahead
 //! of the log, the replica takes a snapshot.
 //!
-//! Other replicas rely on this replica's vote and on the entries that it has acknowledged. With both intact, it rejoins
-//! under its own id. It is safe to take a peer's state, because that state holds only committed entries. The state may
-//! then be ahead of this replica's log, but that can also happen after an ordinary crash. This repair works without a
-//! leader: two replicas of three, one of them without a state, are a quorum again as soon as that replica has fetched
-//! the other's state.
+//! Other replicas rely on this replica's vote and on the entries that it has acknowledged. If its vote and its log are
+//! intact, this replica rejoins under its own id. It is safe to take a peer's state, because that state holds only
+//! committed entries. The state may then be ahead of this replica's log, but that can also happen after an ordinary
+//! crash. This repair works without a leader: two replicas of three, one of them without a state, are a quorum again as
+//! soon as that replica has fetched the other's state.
 //!
-//! When it is unknown which entries this replica had acknowledged, a leader must first name the end of the leader's
-//! log, confirmed by a quorum of the other replicas. Until this replica has a state that reaches that far, it takes no
-//! part in Raft ([decision 27](../../../docs/decisions)).
+//! When it is unknown which entries this replica had acknowledged, this replica first asks the leader for the last
+//! index of the leader's log. The leader answers once a quorum of the other replicas has confirmed that it still leads.
+//! Until this replica has a state that reaches that index, it takes no part in Raft
+//! ([decision 27](../../../docs/decisions)).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +38,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// How long a peer without a connection is waited for before the next one is asked. The attempt to connect goes on.
 const CONNECTION_WAIT: Duration = Duration::from_secs(2);
 
-/// A replica that finds no state logs this as a warning once in this many rounds.
+/// A replica that cannot fetch the state of a peer logs this as a warning once in this many rounds.
 const WARN_EVERY: u32 = 30;
 
 /// What had to be repaired when the replica was opened.

@@ -37,7 +37,8 @@ pub enum RecoveryError {
     /// The given voters are not a valid membership.
     #[error("{0}")]
     Members(String),
-    /// This host's clock is slow compared with the backup.
+    /// The number of the new epoch, which is taken from this host's clock, is not above the backup's epoch and
+    /// revision.
     #[error(
         "epoch {epoch} is not later than the backup's epoch {of_backup} and revision {revision}: \
          this host's clock is slow, set it first"
@@ -218,7 +219,8 @@ impl From<codec::CodecError> for RecoveryError {
     }
 }
 
-/// An epoch as operators pass it from replica to replica, `NUMBER-BACKUP`: its number, and a fingerprint of its backup.
+/// An epoch as operators pass it from replica to replica, in the form `NUMBER-BACKUP`: the epoch's number, and a
+/// fingerprint of the backup that it starts from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochName {
     /// The time at which the epoch was created, in microseconds since the Unix epoch.

@@ -10,7 +10,8 @@ use crate::base::types::Metrics;
 /// unknown until every peer has applied the membership change that adds it.
 const ROUNDS: u32 = 5;
 
-/// The log index of the newest committed membership, 0 for none, and whether `asker` is in it.
+/// Returns the log index of this replica's newest membership, and whether the peer `asker` is a member of it. Returns
+/// `(0, false)` if there is none, or if its index is above `applied`.
 pub(crate) fn find_membership(metrics: &Metrics, applied: u64, asker: u64) -> (u64, bool) {
     let membership = &metrics.membership_config;
     match membership.log_id().as_ref().map(|id| id.index).filter(|index| *index <= applied) {

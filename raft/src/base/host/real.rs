@@ -16,7 +16,7 @@ pub(crate) fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis)
 }
 
-/// 64 random bits.
+/// A random number: the first half of a version 4 UUID, in which 60 of the 64 bits are random.
 pub(crate) fn random_u64() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().0
 }

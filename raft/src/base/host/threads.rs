@@ -43,6 +43,7 @@ impl Threads {
         self.apart.as_ref().expect("taken only at the end").handle().clone()
     }
 
+    /// The runtime of the watchdog thread, which notices when the Raft thread hangs.
     pub(crate) fn watchdog(&self) -> Handle {
         self.watchdog.as_ref().expect("taken only at the end").handle().clone()
     }

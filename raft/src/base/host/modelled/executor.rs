@@ -1,7 +1,7 @@
 //! [`Executor`]: runs the tasks of a simulation on one thread, in virtual time.
 //!
-//! Tasks run in the order in which they were woken. When none can run, the clock jumps to the next timer, and timers with
-//! the same deadline fire in the order of their creation.
+//! Tasks run in the order in which they were woken. When none can run, the clock jumps to the next timer, and timers
+//! with the same deadline fire in the order of their creation.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};

@@ -1,5 +1,8 @@
 //! [`Host`]: a simulated machine that runs one replica. The host's tasks end together when the host is killed, do not
 //! run while it is paused, and read the host's own clocks.
+//!
+//! *True time* is the virtual time of the simulation, from which a host's clocks may deviate. A host is *starved* while
+//! its tasks have to wait for a CPU.
 
 use std::any::Any;
 use std::cell::RefCell;

@@ -39,7 +39,7 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     Runtime::spawn_blocking(work).await
 }
 
-/// Converts a duration by the current host's clock to true time.
+/// Converts a duration by the current host's clock to true time, the simulation's virtual time without any drift.
 fn true_span(local: Duration) -> Duration {
     match Host::current() {
         Some(host) => {
