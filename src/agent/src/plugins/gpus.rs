@@ -32,8 +32,8 @@ fn devices_below(root: &Path, pod: &Pod, container: &Container) -> Result<Vec<Pa
         return Ok(Vec::new());
     }
 
-    // The GPUs are handed out in the order of the containers. An init container has ended when the next one starts, so
-    // its GPUs are free again.
+    // The GPUs are handed out in the order of the containers. An init container that is not a sidecar has ended when
+    // the next container starts, so its GPUs are free again.
     let init = pod.spec.init_containers.iter().map(|other| (other, Pod::is_sidecar(other)));
     let main = pod.spec.containers.iter().map(|other| (other, true));
     let mut taken = 0_usize;

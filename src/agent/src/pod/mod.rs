@@ -164,7 +164,7 @@ impl PodSpec {
         self.init_containers.iter().any(|container| container.name == name && !Pod::is_sidecar(container))
     }
 
-    /// The names of the volumes that a container mounts or reads.
+    /// The names of the volumes that any container mounts, uses as a block device, or reads variables from.
     pub(crate) fn list_used_volumes(&self) -> BTreeSet<&str> {
         let mounted = self.all_containers().flat_map(|container| &container.volume_mounts).map(|mount| &*mount.name);
         let variables = self.all_containers().flat_map(|container| &container.env);
@@ -214,7 +214,7 @@ pub(crate) struct Container {
     pub(crate) security_context: security::SecurityContext,
     pub(crate) termination_message_path: String,
     pub(crate) termination_message_policy: String,
-    /// The container whose processes an ephemeral one sees.
+    /// For an ephemeral container, the name of the container whose processes it sees.
     pub(crate) target_container_name: String,
 }
 
@@ -494,7 +494,8 @@ pub(crate) struct Probe {
 }
 
 impl Pod {
-    /// Creates the span for work on this Pod. It has the highest level, so that a log of only warnings names the Pod too.
+    /// Creates the tracing span for work on this Pod. The span has the level `ERROR`, so that the log names the Pod
+    /// even if it shows only warnings and errors.
     pub(crate) fn create_span(&self) -> tracing::Span {
         // The field is not called `name`, because a JSON log uses that for the name of the span.
         tracing::error_span!(parent: None, "pod", namespace = %self.namespace, pod = %self.name, uid = %self.uid)

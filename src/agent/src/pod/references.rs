@@ -1,6 +1,7 @@
 //! [`References`]: the data that a Pod takes from other objects: variables, files, the storage locations of
-//! PersistentVolumeClaims (*claims*), and registry logins. They are stored on disk with the Pod, and the files of
-//! release 0.3.0 must stay readable.
+//! PersistentVolumeClaims (*claims*), and registry logins.
+//!
+//! The agent stores this data on disk with the Pod. The files that quiltd 0.3.0 has written must stay readable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -58,7 +59,7 @@ pub(crate) enum Claimed {
         path: String,
         kind: String,
     },
-    /// A `local` or `hostPath` volume, as release 0.3.0 has stored both.
+    /// A `local` or `hostPath` volume, in the form in which quiltd 0.3.0 has stored both kinds.
     Path(String),
     Nfs {
         server: String,

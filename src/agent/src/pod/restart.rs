@@ -59,8 +59,8 @@ impl Pod {
             .any(|it| self.restart_policy_of(&it.name) != RestartPolicy::Never || !it.restart_policy_rules.is_empty())
     }
 
-    /// Returns the action after a container has exited with this code. The first rule that matches decides. An init
-    /// container that has succeeded is not restarted alone.
+    /// Returns the action after a container has exited with this code. The first rule that matches decides. A rule with
+    /// the action `Restart` does not restart an init container that has succeeded, unless it is a sidecar.
     pub(crate) fn after_exit(&self, name: &str, exit_code: i32) -> AfterExit {
         let mut rules =
             self.spec.find_container(name).into_iter().flat_map(|container| &container.restart_policy_rules);

@@ -66,8 +66,10 @@ pub(crate) type Environment = BTreeMap<String, String>;
 /// Directories and files of the host, by the name of their volume.
 pub(crate) type VolumePaths = BTreeMap<String, PathBuf>;
 
-/// A container runtime. The supervisor never asks which runtime it has. It leaves a step or a decision to the runtime,
-/// or asks it for an optional capability and skips the steps that need a missing one.
+/// A container runtime. The supervisor never asks which runtime it has.
+///
+/// Where runtimes differ, the supervisor leaves the step or the decision to the runtime. Or it asks for an optional
+/// *capability*, which is a trait such as `SandboxStore`, and skips the steps that need it if the runtime lacks it.
 pub(crate) trait Runtime: Debug + Send + Sync {
     fn profile(&self) -> &'static Profile;
 
@@ -224,7 +226,7 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
         Vec::new()
     }
 
-    /// Completes when no Service of this node has the pod as a ready endpoint. Cancel safe.
+    /// Completes when no Service has the pod as a ready endpoint, as far as this node knows. Cancel safe.
     fn withdrawn(&self) -> BoxFuture<'_, ()> {
         ready(()).boxed()
     }
@@ -314,6 +316,9 @@ pub(crate) trait ContainerRun: Send + Sync {
     /// Runs a command in the container. The command is killed if the future is dropped, or when the container ends.
     /// When the client disconnects, the command gets the rest of its input and keeps running, and its terminal is hung
     /// up.
+    ///
+    /// The CRI runtime is an exception: CRI has no call that ends a command. There, dropping the future is sure to kill
+    /// only a command with a timeout, and a command in a terminal may keep running after its client has left.
     fn exec<'a>(&'a self, command: Exec<'a>, streams: Streams) -> BoxFuture<'a, io::Result<Exit>>;
 
     /// Connects a client to the container's streams. Completes when the container has ended, or when the client has

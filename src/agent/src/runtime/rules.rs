@@ -92,7 +92,8 @@ impl ContainerRules for KubeletRules {
         if *wanted == started.image { None } else { Some(wanted.clone()) }
     }
 
-    /// Expands `$(NAME)` and `$$`. Only variables with a literal value are known.
+    /// Expands `$(NAME)` and `$$`. Only the literal values in the container's `env` are used: a variable with
+    /// `valueFrom` expands to an empty string.
     fn expand_probe_command(&self, container: &Container, command: &[String]) -> Result<Vec<String>, String> {
         let literal = container.env.iter().map(|env| (env.name.clone(), env.value.clone().unwrap_or_default()));
         expand_all(command, &literal.collect())

@@ -1,8 +1,8 @@
 //! A runtime that runs nothing, for tests of scale and of controllers.
 //!
-//! An init container succeeds at once. So does a main container, unless its Pod has the restart policy `Always`.
-//! Annotations can give main containers a run time and an exit code. All other containers run until they get a signal,
-//! and then exit with code 0.
+//! An init container that is not a sidecar succeeds at once. So does a main container, unless its Pod has the restart
+//! policy `Always`. Annotations can give main containers a run time and an exit code. All other containers run until
+//! they get a signal, and then exit with code 0.
 
 use std::collections::BTreeMap;
 use std::io;

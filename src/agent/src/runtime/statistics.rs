@@ -63,8 +63,8 @@ impl Statistics {
     }
 }
 
-/// Reads the counters of the interfaces in the network namespace of a process, without the loopback and the host's
-/// links to pods.
+/// Reads the counters of the interfaces in the network namespace of a process, without the loopback interface and the
+/// `veth` interfaces, which connect the host to its pods.
 pub(crate) fn read_interfaces(pid: &str) -> BTreeMap<String, [u64; 8]> {
     parse_interfaces(&std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default())
 }

@@ -7,8 +7,9 @@
 //! record         the steps that may have been done for a Pod, written to disk before each step
 //! ```
 //!
-//! A driver *stages* a volume once for the node, and *publishes* it once for each Pod. Only empty directories and the
-//! `vol_data.json` beside them are ever deleted here, so no mistake can reach the files of a volume.
+//! A driver *stages* a volume once for the node, and *publishes* it once for each Pod. Below the kubelet's directory,
+//! this module deletes only empty directories, the `vol_data.json` files that describe volumes, and the file at which a
+//! block device was published. So no mistake can reach the files of a volume.
 
 mod api;
 mod driver;
@@ -90,8 +91,8 @@ impl Csi {
         volume_lock.lock_owned().await
     }
 
-    /// Reports the drivers and the volumes in use to the control plane. Returns the reasons for which it refuses
-    /// drivers, by their names.
+    /// Reports the drivers and the volumes in use to the control plane. Returns the name of each driver that the
+    /// control plane refuses, with the reason.
     async fn report(&self) -> Result<Strings, SessionError> {
         let _only_one = self.reporting.lock().await;
         let names: BTreeSet<String> = self.drivers.borrow().values().map(|driver| driver.info.name.clone()).collect();

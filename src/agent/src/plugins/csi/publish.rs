@@ -21,6 +21,7 @@ use crate::host::mounts;
 /// A volume that a Pod wants.
 #[derive(Debug, Clone)]
 pub(crate) struct Wanted {
+    /// The control plane's ID for the binding of the Pod to this node.
     pub(crate) placement: String,
     /// The uid of the Pod.
     pub(crate) pod: String,
@@ -91,7 +92,7 @@ fn format_path(path: Option<&PathBuf>) -> String {
     path.map(|path| path.display().to_string()).unwrap_or_default()
 }
 
-/// Whether the Pod can use the volume as it is.
+/// Whether all steps for the volume were completed, and its target path is still a mount point.
 async fn is_mounted(record: &Record) -> bool {
     let target = record.target_path();
     let check = move || mounts::is_mount_point(&target).unwrap_or(false);
@@ -192,7 +193,8 @@ impl Csi {
         Ok(result.map(drop)?)
     }
 
-    /// Stages the volume, unless the driver needs no staging or another Pod has the volume mounted.
+    /// Stages the volume, unless it is an inline volume, the driver needs no staging, or another Pod has the volume
+    /// mounted.
     async fn stage(
         &self,
         driver: &Driver,
@@ -366,7 +368,8 @@ impl Csi {
         }
 
         let removed = remove(&record, Record::remove_target).await;
-        // If the target cannot be removed, the driver has mounted the volume although it reported a failure.
+        // If the target cannot be removed, assume that the volume is still mounted there, even if the driver has
+        // reported that publishing failed. The next attempt then asks the driver to unpublish the volume.
         record.may_be_published = removed.is_err();
         self.records.store(&record)?;
         removed?;

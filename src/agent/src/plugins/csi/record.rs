@@ -100,7 +100,8 @@ impl Record {
         self.locate_description(mount_point).map_or(Ok(()), |path| durable::remove_optional(&path))
     }
 
-    /// Removes what is left at the target, and the directories above it that are empty then. Fails if it is still mounted.
+    /// Removes what is left at the target path, and the directories above it that are empty then. Fails if the volume
+    /// is still mounted.
     pub(super) fn remove_target(&self) -> io::Result<()> {
         let target = self.target_path();
         if self.is_block {

@@ -36,7 +36,7 @@ const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The inode of a socket and its modification time, which show whether it was replaced.
 type SocketIdentity = (u64, i64, i64);
 
-/// Serves drivers until it is dropped.
+/// Registers drivers and reports them to the control plane, until the future is dropped.
 pub(crate) async fn serve(csi: Arc<Csi>) {
     let root = Path::new(ROOT);
     if let Err(error) =

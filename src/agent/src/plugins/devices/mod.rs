@@ -70,7 +70,7 @@ pub(crate) struct DevicePlugins {
     file: PathBuf,
     /// The plugins, by resource.
     plugins: Mutex<BTreeMap<String, Plugin>>,
-    /// The number of devices of each resource, for heartbeats.
+    /// The number of devices of each resource, which the agent reports to the control plane in its heartbeats.
     pub(crate) counts: watch::Sender<BTreeMap<String, DeviceCount>>,
 }
 

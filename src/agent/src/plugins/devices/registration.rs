@@ -27,7 +27,7 @@ pub(crate) const DIRECTORY: &str = "/var/lib/kubelet/device-plugins";
 const SOCKET: &str = "kubelet.sock";
 const VERSION: &str = "v1beta1";
 
-/// Serves plugins until it is dropped.
+/// Accepts the registrations of plugins and follows their devices, until the future is dropped.
 pub(crate) async fn serve(plugins: Arc<DevicePlugins>, listener: UnixListener) {
     let (registered, mut requests) = mpsc::channel(16);
     let incoming = stream::poll_fn(move |context| {

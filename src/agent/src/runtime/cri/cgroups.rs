@@ -85,7 +85,10 @@ impl Cgroups {
         self.limit(&cgroup, limits).await
     }
 
-    /// Sets the limits of a pod in one step of a resize. Does nothing if the pod has no cgroup.
+    /// Sets the limits of a pod in one of the two steps of a resize. Does nothing if the pod has no cgroup.
+    ///
+    /// The step `Raise` comes before the containers are resized, and lowers no limit. The step `Set` comes afterwards
+    /// and writes the final values. It fails if it would lower the memory limit to the pod's current use or below.
     pub(super) async fn resize_pod(&self, uid: &str, mut limits: CgroupLimits, step: Resize) -> io::Result<()> {
         let cgroup = self.parent(uid);
         let now = self.read(&cgroup, &[Counter::Memory, Counter::InactiveFiles, Counter::MemoryLimit, Counter::Quota]);

@@ -43,7 +43,8 @@ impl Client {
         RuntimeServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Makes a call of containerd's own API, in the namespace of CRI.
+    /// Makes a call of containerd's own API, in the containerd namespace `k8s.io`, which holds all that was created
+    /// through CRI.
     pub(super) async fn call_containerd<Q, A>(&self, path: &'static str, message: Q) -> Result<A, Status>
     where
         Q: prost::Message + 'static,

@@ -1,11 +1,16 @@
 //! Runs containers from images, with a container runtime that speaks version 1 of the Container Runtime Interface
 //! (CRI).
 //!
-//! ```text
-//! CriRuntime ──► sandbox ──► launch ──► run ──► streams, logs
-//!  containerd     cgroups     images     process
-//!  sweep          config ◄── security, resources, names      (pure)
-//! ```
+//! | module | job |
+//! | --- | --- |
+//! | `containerd` | runs the agent's own containerd, or checks an external container runtime |
+//! | `api`, `client`, `inventory` | make the gRPC calls to the container runtime |
+//! | `sandbox`, `cgroups`, `user_namespace` | manage the namespaces, the address and the cgroup of each pod |
+//! | `config`, `security`, `resources`, `names`, `links` | translate a Pod into the configurations of CRI |
+//! | `images`, `image_volume` | pull and remove images, and mount them as volumes |
+//! | `launch`, `run`, `process` | start a container, and watch it until it exits |
+//! | `streams`, `logs`, `usage` | serve `exec` and `attach`, rotate logs, and measure containers |
+//! | `sweep` | removes sandboxes, containers and addresses that belong to no pod |
 //!
 //! The agent or the container runtime may be killed at any moment. So each step first lists, by labels, the sandboxes
 //! and containers that exist, and continues from there. `docs/reference/containers.md` describes what a container gets.

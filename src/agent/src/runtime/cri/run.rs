@@ -1,5 +1,5 @@
-//! [`CriRun`]: one run of a container in the container runtime. It watches the container's exit and its log, and stops
-//! it.
+//! [`CriRun`]: one run of a container in the container runtime, from its start to its exit. It waits for the exit,
+//! rotates the log, and stops the container on request.
 
 use std::io;
 use std::sync::{Arc, Mutex};

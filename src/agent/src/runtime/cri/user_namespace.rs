@@ -1,4 +1,5 @@
-//! Assigns the range of user and group IDs that a pod with `hostUsers: false` has on the host. No two pods share an ID.
+//! Assigns the range of user and group IDs that a pod with `hostUsers: false` has on the host. No two pods of one agent
+//! share an ID.
 
 use std::collections::BTreeSet;
 use std::io;

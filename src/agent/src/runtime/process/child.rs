@@ -105,7 +105,8 @@ impl Process {
         Some(Self { record: record.clone(), exit: ExitSource::Adopted(pidfd), exit_file })
     }
 
-    /// Kills a container whose keeper has exited before it.
+    /// Kills the process group of a container that no agent watches, such as one whose keeper has exited before it.
+    /// Does nothing if the container's first process is gone.
     pub(super) fn kill_orphan(record: &ProcessRecord) {
         if record.boot_id == boot_id() && start_ticks(record.pid) == Some(record.start_ticks) {
             signal_group(record.pid, Signal::Kill);

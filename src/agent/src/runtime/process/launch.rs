@@ -128,9 +128,10 @@ pub(super) fn link_mounts(mounts: &[Mount], root: &Path, pod: &Path) -> Result<(
             if target == *host_path {
                 continue;
             }
-            // The link has another target, from before the agent's data directory moved or from an earlier pod, so
-            // remove it. But keep a working link in a volume that outlives the pod, because that link may belong to
-            // another program.
+            // The existing link has another target. Replace it in two cases: its target does not exist, or the link
+            // lies in the pod's directory and points outside it, as after the agent's data directory was copied. Any
+            // other link is kept, and `symlink` below then fails. In particular, a working link in a volume outside the
+            // pod's directory is kept, because it may belong to another program.
             let is_own = || parent.canonicalize().is_ok_and(|parent| parent.starts_with(pod));
             if !link.exists() || (is_own() && !target.starts_with(pod)) {
                 std::fs::remove_file(&link).map_err(failed)?;

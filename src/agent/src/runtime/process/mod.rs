@@ -1,18 +1,18 @@
 //! Runs each container as a process of the host.
 //!
 //! - **Program.** The image is not pulled. `command` and `args` run if the program exists on this host, as a path or in
-//!   the container's `PATH`. Otherwise the container waits with the reason `ImageNotRunnable`, and is retried every 10
-//!   s.
+//!   the container's `PATH`. Otherwise the container waits with the reason `ImageNotRunnable`, and its start is
+//!   retried every 10 s.
 //! - **Environment.** The variables of the Pod, `PATH`, `HOSTNAME`, `HOME` and the `QUILT_*` variables below. The
 //!   container does not inherit the environment of the agent.
 //! - **Files.** There is no mount namespace: a container sees the files of the host. `QUILT_POD_DIR` is the directory
 //!   of the pod, and `QUILT_VOLUME_<NAME>` that of a volume, with the name in upper case and `_` for other characters.
 //!   `QUILT_ROOT` is a directory with a link for every `mountPath`, such as `$QUILT_ROOT/etc/config` for a mount at
 //!   `/etc/config`. Supported volumes are emptyDir, hostPath, configMap, secret, downwardAPI, persistentVolumeClaim,
-//!   and projected ones of ConfigMaps, Secrets, fields of the Pod and service-account tokens. With any other, the container waits with the
-//!   reason `CreateContainerConfigError`.
-//! - **API.** `KUBERNETES_SERVICE_HOST` and `KUBERNETES_SERVICE_PORT` name an address on the host that leads to a replica
-//!   of the control plane. The token and the CA are in
+//!   and projected ones of ConfigMaps, Secrets, fields of the Pod and service-account tokens. With any other volume,
+//!   the container waits with the reason `CreateContainerConfigError`.
+//! - **API.** `KUBERNETES_SERVICE_HOST` and `KUBERNETES_SERVICE_PORT` name an address on the host that leads to a
+//!   server of the control plane. The service-account token and the CA certificate are in
 //!   `$QUILT_ROOT/var/run/secrets/kubernetes.io/serviceaccount`.
 //! - **Working directory.** `workingDir` must exist on the host. By default it is the directory of the pod.
 //! - **Network.** The host's network: podIP is the address of the node, and pods share its ports.

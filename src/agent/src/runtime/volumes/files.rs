@@ -93,7 +93,8 @@ pub(super) fn access(volume: &Volume, pod: &Pod) -> impl Fn(&str) -> (u32, Optio
             }
         }
 
-        // A token is private if the Pod names the user or the group that needs it.
+        // Other users may not read a service account token if the Pod has an `fsGroup`, or if all its containers run as
+        // one user. That user then owns the file.
         let token = source.others.get("serviceAccountToken").and_then(|token| token["path"].as_str());
         if let Some(path) = token
             && user.or(group).is_some()
@@ -125,8 +126,9 @@ fn file_path(directory: &Path, name: &str) -> io::Result<PathBuf> {
     inside(directory, name).ok_or_else(|| io::Error::other(format!("path \"{name}\" leads out of the volume")))
 }
 
-/// Replaces all files atomically if any differs, by writing a new *version* directory and switching `..data` to it. The
-/// files get the group of `directory`, which containers cannot write to.
+/// Replaces all files atomically if any differs, by writing a new *version* directory and switching `..data` to it.
+///
+/// The files get the group of `directory` if it has the set-group-ID bit. Containers cannot write to `directory`.
 pub(super) fn publish(directory: &Path, files: &Files, access: impl Fn(&str) -> (u32, Option<u32>)) -> io::Result<()> {
     let data = directory.join(DATA);
     if !data.canonicalize().is_ok_and(|current| has_exactly(&current, files)) {

@@ -12,10 +12,10 @@ type CounterSource = (&'static str, &'static str, u64);
 
 /// The nanoseconds in the unit of `cpuacct.stat`, which counts hundredths of a second.
 const TICK: u64 = 10_000_000;
-/// Version 1 shows the absence of a limit as a number above this.
+/// With cgroup v1, the kernel shows the absence of a limit as a number above this one.
 const UNLIMITED: u64 = 1 << 62;
 
-/// Each counter with its source in version 1 and in version 2.
+/// Each counter with its source in cgroup v1 and in cgroup v2.
 const SOURCES: [(Counter, CounterSource, CounterSource); 22] = [
     (Counter::CpuTime, ("cpuacct.usage", "0", 1), ("cpu.stat", "usage_usec", 1000)),
     (Counter::UserTime, ("cpuacct.stat", "user", TICK), ("cpu.stat", "user_usec", 1000)),
@@ -61,7 +61,7 @@ impl Cgroups {
             }
         }
 
-        // Convert the CPU weight of version 2 to the shares of version 1.
+        // Convert the CPU weight of cgroup v2 to the shares of cgroup v1.
         if self.is_v2
             && let Some(weight) = counters.get_mut(&Counter::Shares)
         {

@@ -23,8 +23,9 @@ const VARIABLES: [&str; 8] =
 #[derive(Debug)]
 pub(super) struct HostFacts {
     snapshotter: &'static str,
-    /// A hash of containerd's program file, the network namespace and [`VARIABLES`]. The hash is written into the
-    /// configuration, so that containerd is restarted when one of them changes.
+    /// A hash of the size and modification time of containerd's program file, of the agent's network namespace, and of
+    /// the values of [`VARIABLES`]. The hash is written into the configuration, so that containerd is restarted when
+    /// one of them changes.
     environment: String,
 }
 
@@ -75,7 +76,7 @@ fn mount_overlay(directory: &Path) -> std::io::Result<()> {
     remove().and(written)
 }
 
-/// Whether the agent runs its own containerd, with the default snapshotter.
+/// Whether the agent runs its own containerd, and that containerd uses the snapshotter `overlayfs`.
 pub(crate) fn uses_overlays(paths: &Paths) -> bool {
     paths.socket_link().read_link().is_ok_and(|socket| socket == paths.socket())
         && std::fs::read_to_string(paths.config()).is_ok_and(|config| config.contains(r#"snapshotter = "overlayfs""#))
@@ -159,7 +160,7 @@ config_path = {hosts}
 }
 
 /// Returns the CNI configuration: a routed veth pair for each pod, with an address of the node's subnet. It has
-/// `cniVersion` 0.4.0, because plugins before 1.0 know no later version.
+/// `cniVersion` 0.4.0, because releases of the CNI plugins before 1.0 know no later version of the CNI specification.
 pub(super) fn cni(paths: &Paths, subnet: Ipv4Net, mtu: u32) -> String {
     let addresses = json!({
         "type": "host-local",

@@ -75,7 +75,7 @@ impl Daemon {
         Err(failure(paths, "has ended at its start"))
     }
 
-    /// Makes one attempt. Returns `None` if containerd has ended before it served CRI.
+    /// Makes one attempt to find or start containerd. Returns `None` if containerd has ended before it served CRI.
     async fn try_start(paths: &Paths) -> Result<Option<Self>, AgentError> {
         let daemon = loop {
             if let Some(daemon) = Self::find(paths).await? {
@@ -108,7 +108,8 @@ impl Daemon {
             .arg("--config")
             .arg(paths.config())
             .env("PATH", std::env::join_paths(search_path()).map_err(io::Error::other)?)
-            // With this variable, containerd would report its state to systemd as that of the agent's unit.
+            // If it inherited `NOTIFY_SOCKET`, containerd would report its state to systemd as that of the agent's
+            // unit.
             .env_remove("NOTIFY_SOCKET")
             .current_dir("/")
             .stdin(lock)

@@ -1,10 +1,12 @@
 //! [`Paths`]: the places of the files of an agent's containerd.
 //!
+//! Below, `DATA` is the agent's data directory, and `HASH` is a hash of the path of `DATA/containerd`.
+//!
 //! ```text
 //! DATA/containerd/
 //!   config.toml, cni/, registries/   written at each start of the agent
 //!   containerd.log                   and containerd.log.1
-//!   cri.sock                         a link to the socket in use, also to that of --cri-socket
+//!   cri.sock                         a link to the socket of this containerd, or to the one that --cri-socket names
 //!   imported                         the names of imported images, one in each line
 //!   root/                            images and containers
 //! /run/quilt/HASH/                   state that ends with a reboot: the socket, mounts, the addresses of pods

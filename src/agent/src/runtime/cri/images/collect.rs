@@ -1,4 +1,4 @@
-//! [`Collector`]: removes unused images when their disk is full, the least recently used first.
+//! [`Collector`]: removes unused images when the use of their disk reaches a threshold, the least recently used first.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
@@ -17,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// An image is kept for this time after it was used or first seen, because a container of it may be about to be
 /// created.
 const UNUSED_MIN: Duration = Duration::from_secs(120);
-/// Images are removed until the disk is this much below the threshold.
+/// Images are removed until the use of the disk is this many percentage points below the threshold.
 const MARGIN_PERCENT: u8 = 5;
 
 #[derive(Debug)]

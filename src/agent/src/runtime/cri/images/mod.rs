@@ -225,7 +225,8 @@ impl Images {
         Err(StartError { reason: StartReason::Other("ErrImagePull"), message })
     }
 
-    /// Looks an image up, and protects it from removal until the container that needs it exists.
+    /// Looks an image up, and records it as just used. That delays its removal as an unused image, which leaves time to
+    /// create the container that needs it.
     async fn inspect(&self, about: About<'_>, name: &str, image: &str) -> Result<Option<api::Image>, StartError> {
         let call = || {
             let mut images = self.client.images();
