@@ -6,7 +6,8 @@ use crate::options::RestartBackoff;
 
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
-/// The delays between attempts of a failing step. Holds the next delay, which doubles each time.
+/// The delays between attempts of a failing step. Holds the next delay, which doubles each time, up to
+/// `RETRY_INTERVAL_MAX`.
 #[derive(Debug)]
 pub(super) struct Retry(Duration);
 

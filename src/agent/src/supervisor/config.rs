@@ -1,5 +1,8 @@
 //! Builds the configuration of a container for its start: creates its volumes, pulls its images, and resolves its
 //! references to ConfigMaps, Secrets, fields and variables.
+//!
+//! Below, the *references* of a pod are the data that it takes from other objects, and its *tokens* are service account
+//! tokens. The control plane sends both, and the agent may keep a copy of them on disk.
 
 use std::fs;
 use std::io::{self, Read};
@@ -90,9 +93,10 @@ pub(super) async fn mount_remote(state: &PodState, container: &Container) -> Res
     mounted.map_err(|message| report_failed_mount(state, message))
 }
 
-/// Reads the references and tokens that the previous run of the agent has stored for the pod. Returns `None` during the
-/// first moments after the agent's start (`control_plane_timeout`), in which the control plane may still send current
-/// ones.
+/// Reads the references and tokens that the previous run of the agent has stored for the pod.
+///
+/// Returns `None` if nothing is stored. Also returns `None` until the agent has run for `control_plane_timeout`,
+/// because the control plane may still send current references and tokens.
 fn read_stored(state: &PodState) -> Option<(References, Tokens)> {
     let timeout = state.profile().control_plane_timeout?;
     if state.pods.started.elapsed() < timeout {
@@ -140,7 +144,7 @@ pub(super) fn prepare_sources(state: &PodState) -> Result<Sources, SourceError> 
 }
 
 /// Warns about restrictions in `mountOptions` that a started container lacks. CRI has no field for them, and runc
-/// clears them whenever it remounts a volume. It remounts read-only volumes, and since its release 1.2 all volumes.
+/// clears them whenever it remounts a volume. It remounts read-only volumes, and since runc 1.2 all volumes.
 pub(super) fn report_lost_options(state: &Arc<PodState>, container: &Container, sources: &Sources, pid: i32) {
     const RESTRICTIONS: [&str; 3] = ["noexec", "nosuid", "nodev"];
     // Read at most this much of the container's mount table, because a container may be able to add mounts of its own.
@@ -223,8 +227,8 @@ pub(super) fn resolve(
     let pod = state.pod();
     let node = state.node_fields(&pod, layout);
 
-    // Refuse a pod with `spec.resourceClaims`, because dynamic resource allocation is not supported. A pod that an
-    // earlier release has already started may go on.
+    // Refuse a pod with `spec.resourceClaims`, because dynamic resource allocation is not supported. A pod in which an
+    // earlier release of quiltd has already started a container is not refused.
     if !pod.spec.resource_claims.is_empty() && state.seen().borrow().records().all(|it| it.container_id.is_none()) {
         let message = "this node cannot allocate the devices of spec.resourceClaims: ask a device plugin for them";
         return Err(StartError::configuration(message.to_owned()));

@@ -25,7 +25,7 @@ use crate::supervisor::start::Start;
 use crate::supervisor::stop::{self, Stop, StopCause};
 use crate::supervisor::{RunningContainer, changed, listening, resize, termination};
 
-/// The minimum between SIGTERM and SIGKILL, even if the grace period is over. A kubelet has the same.
+/// The minimum time between SIGTERM and SIGKILL, even if the grace period is over. A kubelet has the same.
 const TERM_TO_KILL_MIN: Duration = Duration::from_secs(2);
 /// The delay before a container is replaced for a new image. A kubelet takes about this long to notice a new image.
 /// Clients that change the image rely on that: they expect to read the Pod once more before its container is replaced.
@@ -45,7 +45,8 @@ pub(super) struct ContainerSupervisor {
     pub(super) slot: Slot,
     pub(super) container: Container,
     pub(super) stop: watch::Receiver<Option<Stop>>,
-    /// Dropped to let the next container start: after the first postStart hook, or after a failure to start.
+    /// Dropped to let the next container of the pod start. That happens after the postStart hook of the first run, or
+    /// after a failure to start.
     pub(super) next_may_start: Option<oneshot::Sender<()>>,
     /// Delays the SIGTERM of a sidecar. Until the sender is dropped, a stop request runs only the preStop hook.
     pub(super) hold: Option<watch::Receiver<()>>,
@@ -251,7 +252,7 @@ impl ContainerSupervisor {
         let cause = tokio::select! {
             biased;
             () = stop::requested(&self.stop) => EndCause::Stopped,
-            // The exit is checked before the probes, because it also makes them fail.
+            // Check for an exit first, because the probes of a container that has exited fail too.
             exit = running.run.wait() => {
                 self.state.set_running(name, Weak::new());
                 return RunEnd { exit, cause: EndCause::Exited };
@@ -396,8 +397,10 @@ impl ContainerSupervisor {
         self.record_termination(*exit, message, finished_at, is_replaced);
     }
 
-    /// Records that the container has terminated. A container that `is_replaced` is recorded as waiting in the same
-    /// update, because the state `Terminated` could end its pod.
+    /// Records that the container has terminated.
+    ///
+    /// If `is_replaced` is set, the container will run again and is recorded as waiting in the same update, because the
+    /// state `Terminated` could end its pod.
     fn record_termination(&self, exit: Exit, message: Option<String>, finished_at: &str, is_replaced: bool) {
         let exit_code = exit.code();
         let (signal, reason) = match exit {

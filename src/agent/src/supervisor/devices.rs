@@ -63,7 +63,8 @@ async fn find_or_allocate(state: &PodState, slot: Slot, resource: &str, count: u
         }
 
         for record in seen.records() {
-            // An init container has ended when the next container starts, so the pod can use its devices again.
+            // An init container that is not a sidecar has ended when the next container starts. So the later containers
+            // of the same pod can reuse that init container's devices.
             let ids = if is_own && pod.spec.is_step(&record.name) { &mut reusable } else { &mut taken };
             ids.extend(record.devices.get(resource).into_iter().flat_map(|allocation| allocation.ids.clone()));
         }

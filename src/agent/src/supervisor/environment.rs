@@ -81,8 +81,8 @@ pub(super) fn build(
     let resolved: BTreeMap<&str, &str> = references.env(&container.name).collect();
 
     // First set the variables of `envFrom`. Include a variable that `env` sets again, because `PATH=$(PATH):/x` refers
-    // to the old value. Skip a variable that `env` sets with `valueFrom`: `resolved` has only its new value, which is
-    // set below.
+    // to the old value. Skip a variable that `env` sets with `valueFrom`: `resolved`, which holds the values from
+    // ConfigMaps and Secrets, has only its new value, which is set below.
     let from_objects: BTreeSet<&str> =
         container.env.iter().filter(|env| env.value_from.is_some()).map(|env| env.name.as_str()).collect();
     let mut bytes = 0;

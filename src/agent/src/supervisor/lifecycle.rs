@@ -27,13 +27,14 @@ use crate::supervisor::stop::{self, Stop, StopCause};
 use crate::supervisor::volumes::remote;
 use crate::supervisor::{changed, resize, stored};
 
-/// Runs until the pod was stopped and all of its processes have exited. If it is dropped, the processes keep running.
+/// Runs until the pod was stopped and all of its processes have exited. If this future is dropped, the processes keep
+/// running.
 pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>>) {
     if state.seen().borrow().progress == Progress::Stopped {
         return;
     }
 
-    // Only `run_containers` ever completes. The other branches accompany it.
+    // Only `run_containers` ever completes. The other branches do background work for the pod until then.
     tokio::select! {
         biased;
         () = refresh_volumes(&state) => {}
@@ -169,8 +170,8 @@ async fn wait_for_interruption(state: &PodState, stop: watch::Receiver<Option<St
     }
 }
 
-/// Forgets a sandbox whose containers have exited. If any container will restart, the init containers run again in the
-/// next sandbox.
+/// Forgets a lost sandbox after its containers have exited. If any container will restart, the init containers run
+/// again in the next sandbox.
 fn start_over(state: &PodState) {
     let pod = state.pod();
     let restarts = pod.may_restart() && !is_done(state, &pod);
@@ -393,8 +394,11 @@ impl PodSupervisor {
         while containers.join_next().await.is_some() {}
     }
 
-    /// Runs the init containers in order. Sidecars are started by `others` and added to `sidecars`. Returns whether all
-    /// have succeeded or started.
+    /// Runs the init containers in order. Returns whether every sidecar has started and every other init container has
+    /// succeeded.
+    ///
+    /// Sidecars are added to `sidecars`. They are started by `others`, a supervisor that also gets a stop request when
+    /// the main containers have ended.
     async fn initialize(&self, pod: &Pod, others: &Self, sidecars: &mut Vec<Sidecar>) -> bool {
         let seen = self.state.seen().borrow().clone();
         for (index, container) in pod.spec.init_containers.iter().enumerate() {
@@ -457,7 +461,7 @@ async fn refresh_volumes(state: &Arc<PodState>) {
     loop {
         let now = assignment.borrow_and_update().clone();
         // Tokens expire, so the files are renewed even while a ConfigMap or Secret is being downloaded. They are then
-        // built from the last references that were complete.
+        // built from the last complete *references*: the contents of the objects that the Pod refers to.
         complete = now.complete_references().or(complete);
         if complete.is_none() && now.references.is_some() {
             let stored = state.change_files(|state: &PodState| stored::read(state.directory())).await;
@@ -481,7 +485,8 @@ async fn refresh_volumes(state: &Arc<PodState>) {
                 }
 
                 // The stored copy of the references and tokens lets containers start while the control plane is down.
-                // Skip it if the runtime never does that.
+                // Store nothing if the container runtime's `control_plane_timeout` is `None`: its containers always
+                // wait for the control plane.
                 if state.profile().control_plane_timeout.is_none() {
                     return Ok(());
                 }

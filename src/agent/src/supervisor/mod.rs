@@ -1,6 +1,7 @@
 //! Supervises pods from start to removal, for every [runtime](crate::runtime). Each pod has a task that runs its
-//! containers and publishes their state. Of the code here, only that for the directories of persistent volumes needs
-//! the control plane.
+//! containers and publishes their state.
+//!
+//! In this module, only the code for the directories of persistent volumes needs the control plane.
 //!
 //! ```text
 //! lifecycle     order of init containers, sidecars and main containers; the deadline, eviction, a lost sandbox
@@ -84,8 +85,8 @@ pub(crate) struct PodHandle {
 }
 
 impl PodHandle {
-    /// Lets the pod end even if a CSI driver is gone. Called when the control plane no longer waits for the pod, or
-    /// when the agent stops.
+    /// Lets the pod end without waiting until its CSI drivers, which may be gone, have unmounted its volumes. Called
+    /// when the control plane no longer waits for the pod, or when the agent stops.
     pub(crate) fn abandon_volumes(&self) {
         self.state.volumes.remote.abandon();
     }
@@ -135,7 +136,7 @@ pub(crate) struct Pods {
 }
 
 impl Pods {
-    /// Begins to supervise a new pod. A pod with a `refusal` fails at once.
+    /// Begins to supervise a new pod. A `refusal` says why the node cannot run the pod, which then fails at once.
     pub(crate) fn start(self: &Arc<Self>, assignment: Assignment, refusal: Option<Refusal>) -> io::Result<PodHandle> {
         if let Some(host) = self.runtime.pod_host() {
             host.create_directory(&assignment.pod.uid)?;
@@ -216,8 +217,8 @@ impl Pods {
         }
 
         for container in record.seen.init.iter_mut().chain(&mut record.seen.containers).filter(|it| it.is_running()) {
-            // Records of earlier releases lack `sizing`, the requests and limits that the container's cgroup has. Those
-            // releases never resized a container, so the values equal the spec.
+            // Records from earlier releases of quiltd lack `sizing`, the requests and limits that the container's
+            // cgroup has. Those releases never resized a container, so the values equal the spec.
             container.sizing.get_or_insert_with(|| pod.sizing_of(&container.name));
         }
 
@@ -292,7 +293,8 @@ impl Pods {
     }
 }
 
-/// Kills the processes of the pods in `directory`, whose agent does not run. Returns how many containers ran.
+/// Kills the processes of the pods whose records are in `directory`. Their agent must not be running. Returns how many
+/// containers were killed.
 pub(crate) fn kill_processes(directory: &Path) -> usize {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let records = entries.filter_map(|entry| PodRecord::read(&entry.path()).ok().flatten());

@@ -145,7 +145,8 @@ impl Eviction {
 /// The stage of a pod's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) enum Progress {
-    /// The containers run, or will be started. On disk it keeps the name `Going`, which an earlier release used.
+    /// The containers run, or will be started. On disk it keeps the name `Going`, which an earlier release of quiltd
+    /// used.
     #[default]
     #[serde(rename = "Going")]
     Active,
@@ -158,7 +159,7 @@ pub(crate) enum Progress {
 }
 
 impl Progress {
-    /// Whether the pod has ended without a stop request.
+    /// Whether the pod has ended although the agent was not asked to stop it.
     pub(crate) fn has_finished(self) -> bool {
         matches!(self, Self::Done | Self::DeadlineExceeded)
     }
@@ -194,7 +195,7 @@ pub(crate) struct Observation {
     /// Whether the runtime can make the mounts below a volume read-only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_recursive_mounts: bool,
-    /// Why the pod's cgroups do not have the new requests and limits yet.
+    /// Why the new requests and limits of a resize could not be applied to the pod's cgroups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) resize_error: Option<String>,
 }

@@ -74,7 +74,8 @@ pub(super) enum Slot {
     Ephemeral(usize),
 }
 
-/// Everything about one pod that its tasks and the node's endpoints share.
+/// Everything about one pod that is shared by its tasks and by the agent's HTTP handlers, such as those for logs and
+/// `exec`.
 #[derive(Debug)]
 pub(crate) struct PodState {
     pub(crate) pods: Arc<Pods>,
@@ -269,7 +270,7 @@ impl PodState {
         });
     }
 
-    /// Returns the slot of an ephemeral container. Adds a record for the container if it is new.
+    /// Returns the `Slot` of an ephemeral container. Adds a record for the container if it is new.
     pub(super) fn ephemeral(&self, container: &Container) -> Slot {
         let known = self.observed.borrow().ephemeral.iter().position(|record| record.name == container.name);
         if let Some(index) = known {

@@ -16,14 +16,14 @@ pub(crate) struct RunningContainer {
     pub(super) slot: Slot,
     pub(super) container: Container,
     pub(super) run: Box<dyn ContainerRun>,
-    /// The configuration of this run. For a process that was started before the agent restarted, it is resolved again
-    /// when it is first needed.
+    /// The configuration of this run. If the container is a process of the host that was started before the agent
+    /// restarted, the configuration is resolved again when it is first needed.
     pub(super) config: OnceLock<ContainerConfig>,
 }
 
 impl RunningContainer {
-    /// Returns the configuration. After a restart of the agent, this fails until the control plane has sent the pod
-    /// again.
+    /// Returns the configuration. Resolving it again after a restart of the agent fails while the ConfigMaps, Secrets
+    /// and tokens of the pod are not available.
     pub(super) fn config(&self) -> Result<&ContainerConfig, StartError> {
         if let Some(config) = self.config.get() {
             return Ok(config);

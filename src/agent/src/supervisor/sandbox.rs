@@ -1,5 +1,5 @@
-//! The life of a pod's sandbox: it is prepared before each start of a container, may be lost, and is released when the
-//! pod has ended.
+//! The life of a pod's *sandbox*, the environment that its containers share. It is prepared before each start of a
+//! container, may be lost, and is released when the pod has ended.
 
 use std::sync::Arc;
 
@@ -83,7 +83,9 @@ pub(super) async fn lost(state: &PodState) {
 }
 
 /// Unmounts and deletes the volumes of a pod whose containers have ended for good, and the stored copy of its Secrets.
-/// Its logs stay. Volumes without mounts are left alone: they are deleted with the directory of the pod.
+/// Its logs stay.
+///
+/// Does nothing if the container runtime uses no mounts. The volumes are then deleted with the directory of the pod.
 pub(super) async fn release_volumes(state: &Arc<PodState>) {
     let Some(mounter) = state.mounter() else { return };
 

@@ -29,7 +29,7 @@ pub(super) enum Start {
     Running(Arc<RunningContainer>),
     /// The container's program could not be started. This is recorded as a run that has failed.
     Failed,
-    /// There was a stop request.
+    /// The pod was asked to stop before the container had started.
     Stopped,
 }
 
@@ -63,7 +63,8 @@ impl ContainerSupervisor {
     pub(super) async fn start(&mut self) -> Start {
         let mut assignment = self.state.assignment.clone();
         let mut retry = Retry::from(self.state.profile().retry);
-        // The first attempt also clears a waiting message that an earlier run of the agent has left.
+        // The first attempt also clears the message of the container's state `Waiting`, which an earlier run of the
+        // agent may have left.
         let mut is_message_outdated = true;
         let mut waits_since = None;
 

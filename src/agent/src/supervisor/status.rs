@@ -1,5 +1,5 @@
 //! Derives the [`Report`] for the control plane from the [`Observation`] of a pod: its phase, conditions and container
-//! statuses. Pure.
+//! statuses. Nothing here does I/O.
 
 mod conditions;
 mod containers;
@@ -28,7 +28,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Whether the state is one of those after which the control plane deletes a terminating pod.
+    /// Whether `state` is `Stopped` or `Failed`. After such a report the control plane deletes a terminating pod.
     pub(crate) fn has_ended(&self) -> bool {
         self.state.is_end()
     }
@@ -176,8 +176,10 @@ fn init_containers<'a>(
     pod.spec.init_containers.iter().zip(&seen.init)
 }
 
-/// Returns the state of the placement, which is how the Quilt API shows a pod. A container that waits for a restart is
-/// `failed` or `stopped`, depending on its last exit code. A container that this host cannot run is `pending`.
+/// Returns the state of the pod's *placement*, which is the object that stands for a pod in quiltd's own REST API.
+///
+/// A container that waits for a restart is `failed` or `stopped`, depending on its last exit code. A container that
+/// this host cannot run is `pending`.
 fn state(phase: &str, seen: &Observation) -> PlacementState {
     let containers = &seen.containers;
     let waits_after_error =

@@ -40,11 +40,12 @@ impl Stop {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopCause {
-    /// The pod was deleted or moved to another node.
+    /// The pod was deleted or moved to another node. This is also the cause when the agent ends a pod or a container on
+    /// its own, as after an eviction or a failed probe.
     Removed,
     /// The agent stops its pods at shutdown, and starts them again at its next start.
     AgentShutdown,
-    /// The containers start again in a new sandbox.
+    /// The pod's sandbox is broken or was replaced. The containers start again in a new one.
     SandboxLost,
     /// The containers start again, as a restart rule of one of them demands.
     Restart,

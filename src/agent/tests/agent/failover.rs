@@ -110,8 +110,8 @@ async fn a_given_address_is_verified() {
     agent.stop().await.expect("stops");
 }
 
-/// If the response to a registration is lost, the retry has the same idempotency key and body. So another replica
-/// returns the first response, and there is only one node.
+/// If the response to the agent's registration of its node is lost, the retry has the same idempotency key and body. So
+/// another replica returns the first response, and there is only one node.
 #[tokio::test]
 async fn a_retried_registration_creates_one_node() {
     let plane = FakeControlPlane::start(2).await;

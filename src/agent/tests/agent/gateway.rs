@@ -1,5 +1,5 @@
-//! Tests the gateway without an agent, as `quiltd proxy` runs it. The gateway relays TLS connections to a replica of
-//! the control plane.
+//! Tests the *gateway*, a proxy that relays TLS connections to a replica of the control plane. The tests run it without
+//! an agent, as `quiltd proxy` does.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

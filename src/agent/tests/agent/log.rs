@@ -30,7 +30,7 @@ async fn lines_name_their_pod_and_their_request() {
     let log = std::fs::read_to_string(path).expect("the log");
     let lines_of_pod: String =
         log.lines().filter(|line| line.contains("pod{namespace=default pod=p uid=uid-p}")).collect();
-    // The line `pod started` must have the fields `pod` and `namespace` itself, not only in its span, because release
+    // The line `pod started` must have the fields `pod` and `namespace` itself, not only in its span, because quiltd
     // 0.4.0 logged them there and users query their logs by them.
     for expected in ["pod started pod=p namespace=default", "stopping a container", r#"status=429 request_id="r""#] {
         assert!(lines_of_pod.contains(expected), "{expected}: {log}");

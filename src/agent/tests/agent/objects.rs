@@ -47,7 +47,7 @@ async fn each_object_is_read_once() {
     agent.stop().await.expect("stops");
 }
 
-/// While the replicas run release 0.3.0, which lacks the routes for downloading Pods and objects, the agent keeps its
+/// While the replicas run quiltd 0.3.0, which lacks the routes for downloading Pods and objects, the agent keeps its
 /// Pods. After their upgrade it receives new Pods again.
 #[tokio::test]
 async fn an_agent_waits_for_the_upgrade_of_a_replica() {

@@ -236,7 +236,7 @@ async fn containers_survive_a_restart_of_the_agent() {
     agent.stop().await.expect("stops");
 }
 
-/// The Pod's state file, the output pipes and the keeper process are set up as release 0.2.0 left them.
+/// The Pod's state file, the output pipes and the keeper process are set up as quiltd 0.2.0 left them.
 #[tokio::test]
 async fn containers_of_an_earlier_release_are_adopted() {
     let plane = FakeControlPlane::start(1).await;

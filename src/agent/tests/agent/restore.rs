@@ -95,7 +95,8 @@ async fn an_interruption_makes_the_agent_report_again() {
     agent.stop().await.expect("stops");
 }
 
-/// The cluster is deleted, which stops the Pod, and then the deletion is undone.
+/// The node's Kubernetes cluster is deleted from the control plane, so the agent stops the Pod and exits. Then the
+/// deletion is undone, and the agent starts again.
 #[tokio::test]
 async fn a_pod_that_never_restarts_does_not_run_again_after_an_undelete() {
     let plane = FakeControlPlane::start(1).await;

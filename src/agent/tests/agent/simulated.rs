@@ -37,7 +37,8 @@ async fn the_simulated_runtime_runs_nothing() {
     agent.stop().await.expect("stops");
 }
 
-/// A Pod whose restart policy is not `Always` succeeds, unless its annotations say otherwise.
+/// A Pod whose restart policy is not `Always` succeeds. The annotations `simulated.quilt.sh/exit-code` and
+/// `simulated.quilt.sh/run-seconds` set how and when its containers exit.
 #[tokio::test]
 async fn simulated_pods_end() {
     let plane = FakeControlPlane::start(1).await;

@@ -1,7 +1,8 @@
 //! [`VolumeLayout`]: how a runtime wants the volumes of a pod laid out on the host.
 //!
 //! The supervisor, the part of the agent that manages each pod, decides which volumes a pod needs and what they
-//! contain. The layout creates them in the form that the containers of its runtime can use.
+//! contain. The layout creates them in the form that the containers of its container runtime can use. A *claim* is a
+//! PersistentVolumeClaim.
 //!
 //! | module | job |
 //! | --- | --- |
@@ -71,8 +72,9 @@ pub(crate) trait VolumeLayout: Debug + Send + Sync {
     /// Returns those `mountOptions` that have no effect on a claim whose data is on this node, and the reason.
     fn find_ignored_options<'a>(&self, claimed: &Claimed, options: &'a [String]) -> (Vec<&'a str>, &'static str);
 
-    /// Returns a path at which a program that runs as root can safely read the directory of a claim. The layout may
-    /// mount the directory at `view` for that, which lasts until `view` is deleted.
+    /// Returns a path at which a program that runs as root can safely read the directory of a claim.
+    ///
+    /// The layout may mount the directory at the path `view`. That mount lasts until `view` is deleted.
     fn open_for_reading(&self, directory: &Path, view: &Path) -> io::Result<PathBuf>;
 }
 

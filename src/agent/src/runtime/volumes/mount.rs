@@ -16,7 +16,8 @@ use rustix::mount::MountFlags;
 
 use crate::runtime::volumes::tree::{DIRECTORY, REFERENCE, SET_GROUP, descriptor_path, file_type};
 
-/// Mounts a tmpfs that every user can write to, unless one is there. Without a size it gets half of the host's memory.
+/// Mounts a tmpfs that every user can write to, unless one is mounted at `path`. Without a size it gets half of the
+/// host's memory.
 pub(super) fn tmpfs(path: &Path, bytes: Option<i64>, group: Option<u32>) -> io::Result<()> {
     durable::private_directory(path)?;
     if path.metadata()?.dev() != path.join("..").metadata()?.dev() {
@@ -93,8 +94,8 @@ pub(crate) fn read_beneath(volume: &Path, path: &str, bytes_max: u64) -> io::Res
     String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8"))
 }
 
-/// Mounts a file or directory of a volume at `target`. Unlike `path`, `target` cannot be replaced by a container before
-/// the container runtime uses it.
+/// Mounts `path`, a file or directory in `volume`, at `target`. A container could replace `path` by a link before the
+/// container runtime uses it, but cannot replace `target`.
 pub(super) fn bind_beneath(volume: &Path, path: &Path, target: &Path) -> io::Result<()> {
     let source = open_beneath(volume, path)?;
     create_mount_point(target, file_type(&fs::fstat(&source)?) == FileType::Directory)?;
@@ -129,7 +130,7 @@ pub(super) fn flags_of(options: &[String]) -> (Option<MountFlags>, Vec<&str>) {
     (Some(flags).filter(|flags| !flags.is_empty()), others.collect())
 }
 
-/// Mounts a directory at `target` with more flags than its own mount has, unless it is there already.
+/// Bind-mounts the directory `source` at `target`, unless that mount exists, and adds `flags` to the mount.
 pub(super) fn bind_with(source: &Path, target: &Path, flags: MountFlags) -> io::Result<()> {
     std::fs::create_dir_all(target)?;
     let identity = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino()));

@@ -2,7 +2,8 @@
 //! as any user.
 //!
 //! The containers get what a kubelet creates: modes for any user, ownership by `fsGroup`, tmpfs for Secrets, read-only
-//! files that change atomically, a bind mount for each `subPath`, and devices. All of this needs root.
+//! files that change atomically, a bind mount for each `subPath`, and devices. All of this needs root. A *claim* is a
+//! PersistentVolumeClaim.
 
 use std::collections::BTreeSet;
 use std::fs::Permissions;
@@ -247,8 +248,8 @@ impl Mounter {
     }
 }
 
-/// Gives the files of a claim to the pod's `fsGroup`, unless `marker` says that this was done. It happens once for each
-/// pod, because the containers may change modes later.
+/// Gives the files of a claim to the pod's `fsGroup`, and then creates the directory `marker`. Does nothing if `marker`
+/// exists, so that modes which the containers have changed since are kept.
 fn apply_fs_group_once(path: &Path, pod: &Pod, marker: &Path) -> io::Result<()> {
     let context = &pod.spec.security_context;
     let Some(group) = context.fs_group else { return Ok(()) };

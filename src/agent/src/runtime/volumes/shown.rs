@@ -31,7 +31,8 @@ use crate::runtime::VolumePaths;
 const LINKS: &str = "shown";
 
 impl Mounter {
-    /// Mounts each volume of a pod at the path of a kubelet. A failure is only logged: the pod does not need these mounts.
+    /// Mounts each volume of a pod where a kubelet would have it. A failure is only logged: the pod does not need these
+    /// mounts.
     pub(crate) fn show_all(&self, pod: &Pod, pod_directory: &Path, references: &References, paths: &VolumePaths) {
         for volume in &pod.spec.volumes {
             let Some(source) = paths.get(&volume.name) else { continue };
@@ -55,7 +56,8 @@ impl Mounter {
     }
 }
 
-/// Returns the path at which a kubelet has the volume, unless it has none or a driver mounts it there.
+/// Returns the path at which a kubelet would have the volume. Returns `None` if this kind of volume is not shown, or if
+/// a CSI driver mounts a volume at that path.
 fn locate(pod: &Pod, volume: &Volume, references: &References) -> Option<PathBuf> {
     let claimed = references.claims.get(&volume.name);
     let plugin = match claimed {

@@ -19,7 +19,7 @@ pub(crate) enum RemoteSource<'a> {
     },
 }
 
-/// Returns the source of a volume, if the volume or its claim is remote.
+/// Returns the source of a volume, if the volume or its PersistentVolumeClaim (*claim*) is remote.
 pub(crate) fn find_source<'a>(volume: &'a Volume, references: &'a References) -> Option<RemoteSource<'a>> {
     match (references.claims.get(&volume.name), &volume.nfs, &volume.csi) {
         (Some(Claimed::Nfs { server, path }), ..) => Some(RemoteSource::Nfs { server, path }),

@@ -1,5 +1,6 @@
-//! The file that a container finds at its `terminationMessagePath`. Each run of a container gets its own file in the
-//! directory of the pod.
+//! The file that a container finds at its `terminationMessagePath`.
+//!
+//! Each *run* of a container, from one start to its exit, gets its own file in the directory of the pod.
 
 use std::fs::Permissions;
 use std::io::{self, Read, Seek, SeekFrom};

@@ -28,7 +28,7 @@ pub(crate) struct DiskUsage {
     pub(crate) inodes: u64,
 }
 
-/// A directory on the way from the root of a walk to its position.
+/// One of the directories from the root of a walk down to the directory that the walk is reading.
 struct Level {
     name: CString,
     stat: Stat,

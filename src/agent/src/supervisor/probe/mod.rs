@@ -38,7 +38,8 @@ pub(super) struct Unhealthy {
 /// Runs the postStart hook of a new container, then its startup probe, and then the other probes. Records whether the
 /// container has started and is ready.
 ///
-/// Completes only if the hook, the startup probe or the liveness probe fails. Drops `next_may_start` after the hook.
+/// Completes only if the hook, the startup probe or the liveness probe fails. Drops `next_may_start` after the hook,
+/// which lets the next container of the pod start.
 pub(super) async fn run(
     running: &RunningContainer,
     is_new: bool,
@@ -175,7 +176,7 @@ impl<'a> Prober<'a> {
     }
 
     /// Runs the probe until the threshold of consecutive successes or failures is reached, and returns the last result.
-    /// Reports every failure as an Event.
+    /// Reports every failure after the warm-up as an Event.
     async fn next_verdict(&mut self) -> Result<(), String> {
         loop {
             sleep_until(self.due).await;

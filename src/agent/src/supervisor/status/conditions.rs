@@ -71,7 +71,7 @@ pub(super) fn list(pod: &Pod, seen: &Observation, phase: &str, reported: &Report
     all.into_iter().map(|condition| to_value(condition, generation, reported, now)).collect()
 }
 
-/// Adds the condition that says why the node has not accepted the new requests of the Pod.
+/// Adds the condition that says why the node has not accepted a resize of the Pod.
 pub(crate) fn add_pending_resize(report: &mut Report, pod: &Pod, refusal: &Refusal, reported: &Reported, now: &str) {
     let condition = ("PodResizePending", true, refusal.reason.clone(), refusal.message.clone());
     let mut condition = to_value(condition, Some(pod.metadata.generation), reported, now);

@@ -1,4 +1,4 @@
-//! Runs a *cleaner* Pod, which the control plane creates to delete the data of a released PersistentVolumeClaim.
+//! Runs a *cleaner* Pod, which the control plane creates to delete the directory of a released PersistentVolume.
 //!
 //! That Pod names no image, and the node may reach no registry. So the agent deletes the directory itself, and the
 //! container ends as if it had done so.
@@ -32,7 +32,8 @@ pub(crate) fn cleaned_volume(pod: &Pod) -> Option<&str> {
 
 /// Returns the sandbox for a cleaner Pod. Returns `None` for every other Pod.
 pub(in crate::supervisor) fn create_cleaner(pod: &Pod, pods: &Arc<Pods>) -> Option<Box<dyn Sandbox>> {
-    // A runtime without a `pod_host` only simulates pods, and does the same with a cleaner Pod.
+    // A container runtime without a `pod_host` only simulates pods. It simulates a cleaner Pod too, and deletes
+    // nothing.
     pods.runtime.pod_host()?;
 
     let volume = cleaned_volume(pod)?.to_owned();
@@ -53,7 +54,7 @@ impl std::fmt::Debug for Cleaner {
 }
 
 /// Returns the name of an active Pod that uses the volume directory named `handle`. Such a Pod may still run although
-/// its claim is gone, if the Pod was deleted by force.
+/// its PersistentVolumeClaim is gone, if the Pod was deleted by force.
 pub(super) fn find_user(pods: &Pods, handle: &str) -> Option<String> {
     let uses = |state: &Arc<PodState>| {
         let references = state.references().unwrap_or_default();

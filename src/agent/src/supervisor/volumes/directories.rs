@@ -3,8 +3,10 @@
 //!
 //! A directory is created once and deleted once. Each step happens only after the control plane has stored a *record*
 //! of it, so neither step depends on what this disk remembers. The *handle* of a volume is the name of its directory. A
-//! *mark* is a random name that identifies one attempt to create it. To *fill* a directory is to clone or restore data
-//! into it.
+//! *mark* is a random string that identifies one attempt to create the directory. The record of a creation is that
+//! mark, in an annotation of the PersistentVolume. To *fill* a directory is to clone or restore data into it.
+//!
+//! The directory that holds all volumes has these entries:
 //!
 //! ```text
 //! HANDLE             the data
@@ -130,8 +132,8 @@ impl Directories {
             Err(error) => error,
         };
 
-        // Delete the filled tree after a 409. That status means that the volume is gone, so nothing else would delete
-        // the tree.
+        // Delete the filled tree if the control plane answers with HTTP status 409. That status means that the volume
+        // is gone, so nothing else would delete the tree.
         if matches!(error, DirectoryError::ControlPlane(SessionError::Refused { status: 409, .. })) {
             delete_tree(waiting).await?;
         }
@@ -139,8 +141,8 @@ impl Directories {
         Err(error)
     }
 
-    /// Creates an empty directory, or moves the directory that waits in `.new` to its place. If the volume has a source
-    /// to be filled from, returns that source instead.
+    /// Creates an empty directory, or moves the directory that waits in `.new` to its place. If the control plane
+    /// answers that the volume must be filled, returns the volume or backup to fill it from instead.
     async fn create(
         &self,
         directory: &Directory,
@@ -187,13 +189,13 @@ impl Directories {
         Ok(recorded.source)
     }
 
-    /// Writes the claim of each directory of a Pod into `.claims`.
+    /// Writes the namespace and name of each of a Pod's claims into the file `.claims/HANDLE` of the claim's directory.
     pub(in crate::supervisor) fn label(&self, assignment: &Assignment) {
         orphans::label_directories(&self.root, assignment);
     }
 
-    /// Asks the control plane to record those directories of a Pod that exist without a record, as directories from
-    /// release 0.3.0 do. Never completes.
+    /// Asks the control plane to record those directories of a Pod that exist without a record, as directories created
+    /// by quiltd 0.3.0 do. Never completes.
     pub(in crate::supervisor) async fn record_found(&self, mut assignment: watch::Receiver<Assignment>) {
         loop {
             let current = assignment.borrow_and_update().clone();
@@ -217,8 +219,8 @@ impl Directories {
         !matches!(error, SessionError::Unavailable(_))
     }
 
-    /// Deletes the data of a volume, if the control plane confirms that now. `find_user` returns the name of a Pod that
-    /// still uses the directory with a given handle.
+    /// Asks the control plane to confirm the deletion of a volume, and then deletes its data. `find_user` returns the
+    /// name of a Pod that still uses the directory with a given handle.
     pub(super) async fn delete(
         &self,
         volume: &str,
@@ -258,8 +260,10 @@ impl Directories {
     }
 
     /// Completes the deletions that the last run of the agent has begun. Then asks the control plane to record every
-    /// existing directory. A directory from release 0.3.0 has no record, so if it were lost before any Pod uses it, an
-    /// empty one would replace it.
+    /// existing directory.
+    ///
+    /// A directory created by quiltd 0.3.0 has no record, so if it were lost before any Pod uses it, an empty one would
+    /// replace it.
     pub(crate) async fn catch_up_directories(self) {
         let deleting = self.deleting.lock().await;
         if let Err(error) = delete_tree(self.root.join(DELETED)).await {

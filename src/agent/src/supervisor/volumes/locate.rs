@@ -1,8 +1,9 @@
 //! Finds the data of volumes that outlive their pod: PersistentVolumeClaims whose data is on this node, and `hostPath`
 //! volumes.
 //!
-//! The data of a claim is never created here. An application that started with an empty directory in place of lost data
-//! could spread the loss to its other replicas.
+//! The directory of a PersistentVolumeClaim (*claim*) is never created here, unless it is a `hostPath` whose `type`
+//! asks for that. An application that started with an empty directory in place of lost data could spread the loss to
+//! its other replicas.
 
 use std::fs::FileType;
 use std::io;
@@ -105,8 +106,8 @@ pub(super) fn check_directory(path: PathBuf) -> Result<PathBuf, String> {
 
 /// Fails if `root` has a directory named after the PersistentVolume, besides the `path` that its `volumeHandle` names.
 ///
-/// Agents of quiltd 0.3.0 named the directory after the volume, whatever its handle was. If the two paths differ, only
-/// the owner of the data knows which directory is the right one.
+/// Agents of quiltd 0.3.0 named the directory after the volume, whatever its `volumeHandle` was. If the two paths
+/// differ, only the owner of the data knows which directory is the right one.
 pub(super) fn check_unambiguous(volume: &str, path: &Path, root: &Path) -> Result<(), String> {
     let Ok(former) = locate_persistent(volume, root) else { return Ok(()) };
     if former == path || !former.is_dir() {

@@ -1,4 +1,5 @@
-//! Mounts exports of NFS servers with the host's `mount.nfs`, which also starts the services that older versions need.
+//! Mounts exports of NFS servers with the host's `mount.nfs`, which also starts the services that older NFS versions
+//! need.
 
 use std::path::Path;
 use std::process::Stdio;

@@ -62,8 +62,9 @@ impl Inventory {
 
         let handles = match list_directories(root) {
             Ok(handles) => handles,
-            // The directory of all volumes is missing. But the epoch is known only if the node has a volume, so a Pod
-            // must be using one: the node has lost its disk. Report that it has no directories.
+            // The directory of all volumes is missing, yet the epoch is known. The node polls for the epoch only while
+            // it has a volume directory or a Pod that uses one. So a Pod uses a volume whose disk is lost. Report that
+            // the node has no directories.
             Err(error) if error.kind() == io::ErrorKind::NotFound && epoch.is_some() => BTreeSet::new(),
             Err(_) => return,
         };
@@ -87,8 +88,10 @@ impl Inventory {
 }
 
 impl Reported {
-    /// Whether `now` needs no new report. A new directory that belongs to a volume needs no report, unless the control
-    /// plane has said that directories are missing: the new directory may be one of those.
+    /// Whether this report, the last one sent, makes a report of the state `now` unnecessary.
+    ///
+    /// A new directory that belongs to a volume needs no report, unless the control plane has said that directories are
+    /// missing: the new directory may be one of those.
     fn covers(&self, now: &Self) -> bool {
         let has_same_directories =
             if self.has_missing { self.handles == now.handles } else { self.handles.is_subset(&now.handles) };

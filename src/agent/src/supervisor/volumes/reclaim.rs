@@ -14,7 +14,7 @@ use super::usage::measure_disk;
 use crate::control_plane::session::SessionError;
 use crate::supervisor::Pods;
 
-/// Twice the free space that a replica needs to accept writes.
+/// Twice the free space that a control plane replica needs to accept writes.
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// Returns the free bytes below which a disk of this size counts as short of space.

@@ -49,7 +49,8 @@ impl Remote {
         self.mounted().get(volume).map(|(path, _)| path.clone()).ok_or_else(|| "it is not mounted yet".to_owned())
     }
 
-    /// Lets the pod end without waiting for its drivers. [`unmount_orphans`] has them unmount its volumes later.
+    /// Lets the pod end without waiting for its drivers. [`unmount_orphans`] has the drivers unmount the pod's volumes
+    /// later.
     pub(in crate::supervisor) fn abandon(&self) {
         self.is_abandoned.send_replace(true);
     }
@@ -122,8 +123,10 @@ pub(in crate::supervisor) async fn mount_all(
     result
 }
 
-/// Whether a start has to wait for the expansion of a volume. Only the first container of a pod waits, so that later
-/// starts need neither the driver nor the control plane. A read-only volume may never be expanded.
+/// Whether the start of a container has to wait for the expansion of a volume.
+///
+/// Only the first container of a pod waits, so that later starts need neither the driver nor the control plane. No
+/// container waits for a read-only volume, because its expansion might never succeed.
 fn must_wait_for_expansion(state: &PodState, volume: &Volume, references: &References) -> bool {
     let is_read_only = volume.is_read_only() || references.mount_options(&volume.name).iter().any(|it| it == "ro");
     let has_started = state.seen().borrow().records().any(|record| record.container_id.is_some());
@@ -206,7 +209,8 @@ async fn maintain_volume(state: &PodState, volume: &Volume, source: RemoteSource
     let Ok(path) = remote.find(&volume.name) else { return };
 
     let figures = match source {
-        // While the NFS server is down, this blocks, but only the next measurement of this pod waits for it.
+        // `measure_disk` blocks while the NFS server is down. That delays only the periodic work on this pod's remote
+        // volumes.
         RemoteSource::Nfs { .. } => tokio::task::spawn_blocking(move || measure_disk(&path, None)).await.ok().flatten(),
         RemoteSource::Csi { persistent, expands_to } => {
             let wanted = describe_for_driver(state, volume, persistent);

@@ -28,7 +28,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 /// The free share of the disk below which claims get a warning. It is above the 5 % at which Pods are evicted by
 /// default.
 const FREE_PERCENT_MIN: u64 = 15;
-/// The size of a claim that uses less than this is not reported, because such a claim does not fill a disk.
+/// The first report for a claim waits until the claim uses this much, because a smaller claim does not fill a disk.
 const SHOWN_BYTES_MIN: u64 = 1 << 20;
 
 /// The total, available and used bytes of a volume, and then its total, free and used inodes.
@@ -69,7 +69,10 @@ struct SizeReport {
 }
 
 impl SizeReport {
-    /// Each report makes the control plane write the claim, so a new size is reported only if it differs by a tenth.
+    /// Whether this report has to be sent after the `last` one.
+    ///
+    /// Each report makes the control plane write the claim. So a new size is reported only if it differs by a tenth and
+    /// by `SHOWN_BYTES_MIN`. A report is also due when `is_disk_short` changes, and after `REPEAT_INTERVAL`.
     fn is_due(self, last: Option<Self>) -> bool {
         let Some(last) = last else { return self.bytes >= SHOWN_BYTES_MIN };
         self.bytes.abs_diff(last.bytes) >= SHOWN_BYTES_MIN.max(last.bytes / 10)

@@ -86,7 +86,7 @@ async fn a_pod_with_a_sidecar_ends_with_its_main_container(plane: &Plane) {
     assert_eq!(ran, ["again", "bad", "good"], "no sidecar was restarted");
 }
 
-/// A pod that has succeeded is not started again, even if the node has no record of it.
+/// A pod that has succeeded is not started again, even if the agent has never seen it.
 async fn a_succeeded_pod_is_not_started_again(plane: &Plane) {
     let ran = plane.directory.path().join("ran");
     plane.place("old", "Never", &["/bin/sh", "-c", &format!("touch {}", ran.display())]);

@@ -1,4 +1,9 @@
 //! Tests probes by command, TCP, HTTP and gRPC, postStart hooks, and readiness gates.
+//!
+//! Each test runs a real agent against a fake control plane, `plane`. A *report* is the agent's message about the
+//! status of a Pod. The agent has one of two container runtimes: `cri`, which uses containerd, or `process`, which runs
+//! each container as a process of the host. `plane.isolates()` is true for `cri`. The tests in `every_real_runtime!`
+//! run with both runtimes, and those in `on_runtimes!` only with `cri`.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -34,7 +39,7 @@ every_real_runtime!(
 on_runtimes!(probes_reach_the_address_of_the_pod:);
 on_runtimes!(later_containers_wait_for_the_hook_after_the_start:);
 
-/// An HTTP server that responds to every request with the given status.
+/// An HTTP server that responds to every request with the status code in `status`.
 struct WebServer {
     address: SocketAddr,
     status: Arc<AtomicU16>,
@@ -80,8 +85,8 @@ impl WebServer {
     }
 }
 
-/// Returns the specification of a Pod that sleeps in the node's network. Its container has these probes, and names
-/// `port` "web".
+/// Returns the specification of a Pod with `hostNetwork`, whose only container sleeps. The container declares `port`
+/// under the name "web". `probes` maps fields such as `livenessProbe` to probes.
 fn spec(port: u16, probes: &Value) -> Value {
     let mut container = json!({
         "name": "main", "command": ["/bin/sleep", "1000"], "ports": [{"name": "web", "containerPort": port}],
@@ -92,9 +97,11 @@ fn spec(port: u16, probes: &Value) -> Value {
     json!({"terminationGracePeriodSeconds": 1, "hostNetwork": true, "containers": [container]})
 }
 
-/// Returns why a `kind` of probe, such as "Liveness", has ended the container's last run. The runtime that runs
-/// processes of the host puts the reason into the termination message. With the `cri` runtime only the container writes
-/// that message, so the reason is read from an Event.
+/// Returns the error of the probe whose failure made the agent restart the container. `kind` is "Liveness" or
+/// "Startup".
+///
+/// The `process` runtime puts the error into the container's termination message, which is in `report`. With the `cri`
+/// runtime only the container itself writes that message, so the error is read from an Event.
 async fn probe_failure(plane: &Plane, report: &Value, kind: &str) -> String {
     let strip_kind = |message: &Value, kind: &str| {
         let reason = message.as_str()?.strip_prefix(&format!("{kind} probe failed: "))?;
@@ -255,8 +262,8 @@ async fn other_probes_wait_for_the_startup_probe(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// A pod with a readiness gate is ready while the gate's condition is true. A restarted agent reports nothing until it
-/// has received the condition.
+/// A pod with a readiness gate is ready while the gate's condition is true. A restarted agent does not report the Pod
+/// until the control plane has sent the Pod, with that condition, again.
 async fn readiness_depends_on_readiness_gates(plane: &Plane) {
     let agent = plane.start_agent();
     plane.place_spec(
@@ -393,8 +400,8 @@ async fn grpc_probes_ask_for_their_service(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// Probes connect to the Pod's own address, the only one with an HTTP server. The server is process 1 of its container,
-/// so it ignores SIGTERM and is killed when the Pod is deleted.
+/// Probes connect to the Pod's IP address and not to the node's: the HTTP server listens only inside the Pod. The
+/// server is process 1 of its container, so it ignores SIGTERM and is killed when the Pod is deleted.
 async fn probes_reach_the_address_of_the_pod(plane: &Plane) {
     let agent = plane.start_agent();
     let main = json!({"name": "main", "command": ["httpd", "-f", "-p", "80", "-h", "/bin"],

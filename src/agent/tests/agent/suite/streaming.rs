@@ -204,8 +204,8 @@ async fn attached_clients_lose_nothing(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// A command ends with its container, and also when its terminal is hung up. The `cri` runtime skips the second case,
-/// because CRI cannot hang up a terminal.
+/// A command ends with its container, and also when its terminal is hung up. The test skips the second case for the
+/// `cri` runtime, because CRI cannot hang up a terminal.
 async fn commands_end_with_their_terminal_and_container(plane: &Plane) {
     let agent = plane.start_agent_with_pod().await;
     // Put the test's process id in the script, so that no other process of the machine has the script as an argument.

@@ -137,7 +137,8 @@ impl FakeControlPlane {
         );
     }
 
-    /// Places a Pod with this specification. `objects` has the objects that the Pod refers to, by id.
+    /// Places a Pod with this specification. `objects` has the objects that the Pod refers to, by ids such as
+    /// `configmaps/default/NAME`.
     #[expect(clippy::needless_pass_by_value, reason = "callers pass what json! makes")]
     pub(crate) fn place_spec(&self, id: &str, mut spec: Value, objects: Value) {
         (self.adapt)(&mut spec);
@@ -171,8 +172,8 @@ impl FakeControlPlane {
         .await
     }
 
-    /// Returns a client for the kubelet endpoint. Its certificate has the control plane's name, and is signed by
-    /// `issuer`.
+    /// Returns a client for the kubelet endpoint. Its certificate has the common name that the agent expects of its
+    /// control plane, and is signed by `issuer`. Without `issuer` it has no certificate.
     pub(crate) fn log_client(&self, issuer: Option<&CertifiedIssuer<'static, KeyPair>>) -> reqwest::Client {
         Self::client_named(issuer, "quilt:cluster:c-1")
     }
@@ -203,7 +204,8 @@ impl FakeControlPlane {
     }
 }
 
-/// Returns the objects of the PersistentVolumeClaim `c`, which is bound to a directory on `node`.
+/// Returns the PersistentVolumeClaim `c` and the PersistentVolume that it is bound to, a directory on `node`. The
+/// result has the form of the `objects` of `place_spec`.
 pub(crate) fn bound_claim(node: &str) -> Value {
     let csi = json!({"driver": "volumes.quilt.sh", "volumeHandle": "pvc-1", "volumeAttributes": {"node": node}});
     json!({

@@ -111,7 +111,8 @@ impl TaskError {
     }
 }
 
-/// Why a request for a file of the repository has failed. The agent sends such requests to a replica.
+/// Why a request for a file of the repository has failed. The agent sends such requests to a replica of the control
+/// plane, which accesses the bucket.
 #[derive(Debug, Clone, Error)]
 pub(in crate::supervisor) enum RelayError {
     /// No replica has answered, or the answer has broken off.
@@ -147,7 +148,7 @@ pub(in crate::supervisor) struct ResticError {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// restic could not be started, or was killed.
+    /// restic could not be started, or was killed. The agent itself kills restic when a request is refused for good.
     Interrupted,
     /// Another process holds a lock on the repository.
     Locked,

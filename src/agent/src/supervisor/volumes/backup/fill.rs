@@ -35,8 +35,9 @@ use crate::supervisor::volumes::directories::delete_tree;
 use crate::supervisor::volumes::survey::Survey;
 
 const SCRATCH: &str = ".fill";
-/// How long the start of a container waits for a fill. Its Pod cannot stop during that time. If the fill takes longer,
-/// the start is tried again once the control plane has recorded that the directory exists.
+/// How long the start of a container waits for a fill. The Pod cannot stop during that time.
+///
+/// If the fill takes longer, the start is tried again once the control plane has recorded that the directory exists.
 const WAIT: Duration = Duration::from_secs(5);
 /// For this time after a fill has failed, Pods get its error and no new fill of the directory begins.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -237,8 +238,8 @@ impl FillJob {
             return Err(TaskError::CopyFailed(errors.lines().next().unwrap_or_default().to_owned()));
         }
 
-        // The source may have been deleted during the copy. Its deletion renames its directory before it deletes the
-        // first file. So if the directory still has its name, the copy has missed nothing.
+        // The source may have been deleted during the copy. The deletion of a volume renames the volume's directory
+        // before it deletes the first file. So if the directory still has its name, the copy has missed nothing.
         if !locate_persistent(handle, root).map_err(TaskError::InvalidHandle)?.exists() {
             return Err(TaskError::SourceDeleted);
         }
@@ -266,7 +267,8 @@ async fn measure_backup(restic: &Restic, id: &str) -> Result<u64, ResticError> {
     Ok(bytes.saturating_add(files.saturating_mul(FILE_OVERHEAD_BYTES)))
 }
 
-/// Returns the disk space that the files of a backup took on their original disk. Release 0.4.0 did not record that.
+/// Returns the disk space that the files of a backup took on their original disk. Returns `None` for a backup taken by
+/// quiltd 0.4.0, which did not record that size.
 async fn read_disk_bytes(restic: &Restic, id: &str) -> Result<Option<u64>, TaskError> {
     let snapshots = restic.query(&["snapshots", "--no-lock", "--json", id]).await?;
     let mut tags = snapshots[0]["tags"].as_array().into_iter().flatten();

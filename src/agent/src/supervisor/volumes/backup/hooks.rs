@@ -143,7 +143,8 @@ fn find_pause_limit(users: &[Arc<PodState>]) -> Result<Option<Duration>, HookErr
     Ok(limits.into_iter().min())
 }
 
-/// Completes with an error when the application must go on without its backup.
+/// Completes with an error when the paused application has to be resumed although the backup is not done: after
+/// `limit`, or when the bucket stalls. Never completes without a `limit`.
 async fn wait_for_end_of_pause(limit: Option<Duration>, stalls: &StallWatch) -> HookError {
     let Some(limit) = limit else { return std::future::pending().await };
 

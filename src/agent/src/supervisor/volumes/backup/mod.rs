@@ -54,7 +54,8 @@ const SCRATCH: &str = ".backup";
 const CACHE: &str = ".cache";
 /// The pause between long polls for tasks.
 const POLL_PAUSE: Duration = Duration::from_millis(100);
-/// The pause between polls that cannot wait for a change, or that have failed.
+/// The pause after a poll that has found the control plane unavailable. Also the pause if the node has no volume, or
+/// more volumes than one long poll can name.
 const SHORT_PAUSE: Duration = Duration::from_secs(5);
 /// The pause after the control plane has refused a request. A task whose report is refused is still due, and would run
 /// again at once.
@@ -71,14 +72,16 @@ struct Summary {
     consistency: Option<Consistency>,
 }
 
-/// Polls for the tasks of all volume directories and runs them. Sends no request while the node has no such directory.
+/// Polls the control plane for the tasks of all volume directories and runs them. Does not poll while the node has no
+/// such directory.
 pub(crate) async fn serve_backups(pods: Arc<Pods>, session: Session) {
     let Some(host) = pods.runtime.pod_host() else { return };
     let layout = host.layout;
     Box::pin(clean_up(&pods)).await;
 
     let mut inventory = Inventory::default();
-    // The first request is not a long poll, because its answer says which directories the control plane does not know.
+    // The first request is not a long poll, because its answer is needed at once: it says which directories the control
+    // plane does not know.
     let mut may_wait = false;
     loop {
         let volumes = list_volumes(&pods);

@@ -1,7 +1,8 @@
 //! [`Relay`]: the HTTP server on loopback that the backup program restic uses as its REST repository.
 //!
-//! It adds the node's token to each request, and forwards the request to a replica, which accesses the repository in an
-//! object store. The relay ends with the agent, so a restic that outlives the agent cannot change the repository.
+//! It adds the node's token to each request, and forwards the request to a replica of the control plane, which accesses
+//! the repository in an object store. The relay ends with the agent, so a restic that outlives the agent cannot change
+//! the repository.
 
 use std::convert::Infallible;
 use std::io;
@@ -43,7 +44,7 @@ const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
 pub(super) struct ListedFile {
     pub(super) name: String,
     pub(super) size: u64,
-    /// The time of the last write, in Unix seconds by the clock of the object store. Replicas of release 0.4.0 do not
+    /// The time of the last write, in Unix seconds by the clock of the object store. Replicas of quiltd 0.4.0 do not
     /// send it.
     pub(super) written_at: Option<u64>,
 }
@@ -189,7 +190,8 @@ impl Relay {
             .map_err(|error| RelayError::InvalidList { kind: kind.to_owned(), reason: error.to_string() })
     }
 
-    /// Sends one request, and notes its outcome for the detection of stalls. Returns `None` if the file does not exist.
+    /// Sends one request, and tells `stalls` the outcome, so that it can detect an object store that fails or hangs.
+    /// Returns `None` if the file does not exist.
     async fn send(
         &self,
         method: Method,

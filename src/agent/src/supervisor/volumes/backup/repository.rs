@@ -17,7 +17,7 @@ use super::error::{Cause, TaskError};
 use super::relay::ListedFile;
 use super::restic::Restic;
 
-/// The value of `--read-data-subset` that reads all data.
+/// The value of restic's option `--read-data-subset` that reads all data.
 pub(super) const WHOLE: &str = "1/1";
 /// The number of IDs of damaged backups for which the file `check` has room.
 const DAMAGED_MAX: usize = 900;
@@ -51,8 +51,10 @@ impl<'a> Repository<'a> {
         Ok(Self { restic, task, progress, check, files: list_files(restic).await? })
     }
 
-    /// Whether the files that the last task has left are unchanged, according to the digest in `check`. `None` if that
-    /// is not known. That happens after an interrupted backup, which has added files that the digest does not cover.
+    /// Whether the files that the last task has left are unchanged, according to the digest in `check`.
+    ///
+    /// Returns `None` if there is no digest to compare. Also returns `None` if those files are unchanged but there are
+    /// newer ones, as after an interrupted backup.
     fn are_files_untouched(&self) -> Option<bool> {
         let recorded = self.check.files.as_ref()?;
         let is_same = digest_files(&self.files, recorded.until)? == *recorded;
@@ -76,7 +78,8 @@ impl<'a> Repository<'a> {
         if self.check.needs_repair || self.are_files_untouched() == Some(false) { WHOLE } else { part }
     }
 
-    /// Reads a part of the data. Returns the damage that it has found.
+    /// Has restic read and check `part` of the data, and saves the findings. Returns a description of the damage, if
+    /// any.
     pub(super) async fn verify(&mut self, part: &str) -> Result<Option<String>, TaskError> {
         let mut damage = self.run_check(&["check", "--read-data-subset", part]).await?;
         if damage.is_none() && self.restic.relay.list("snapshots").await?.is_empty() {
@@ -100,8 +103,10 @@ impl<'a> Repository<'a> {
         }
     }
 
-    /// Rebuilds restic's index, so that it names only data that exists. Corrupt files are deleted first. The replica
-    /// moves deleted files to a trash area of the bucket, from which an owner of the backups can still fetch them.
+    /// Rebuilds restic's index, so that it names only data that exists. Corrupt files are deleted first.
+    ///
+    /// The control plane moves deleted files to a trash area of the bucket, from which a tenant's owner can bring them
+    /// back.
     pub(super) async fn repair_index(&mut self) -> Result<(), TaskError> {
         self.save().await?;
 

@@ -1,6 +1,7 @@
-//! [`Restic`]: runs the host's backup program restic on one repository. Releases from 0.14 on work.
+//! [`Restic`]: runs the host's backup program restic on one repository. restic 0.14 and later work.
 //!
-//! restic reaches the repository through the *relay*: an HTTP server of the agent that forwards requests to a replica.
+//! restic reaches the repository through the *relay*: an HTTP server of the agent that forwards requests to a replica
+//! of the control plane.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,7 +39,8 @@ pub(super) struct Restic {
     password: String,
     cache: PathBuf,
     pub(super) scratch: PathBuf,
-    /// Whether the locks of other hosts are removed too when they block a command.
+    /// Whether all locks on the repository, including those of other hosts, are removed when a lock blocks a command.
+    /// Otherwise only the locks that restic considers stale are removed.
     pub(super) clears_locks: bool,
     _serving: JoinSet<()>,
 }

@@ -1,6 +1,7 @@
-//! Checks that the disk has room to restore a backup of a volume, or to clone a volume. Neither may make the disk short
-//! of space, because the agent would then evict Pods, and delete the data that it still keeps for deleted
-//! PersistentVolumeClaims.
+//! Checks that the disk has room to restore a backup of a volume, or to clone a volume.
+//!
+//! Neither may make the disk short of space, because the agent would then evict Pods, and delete the data that it still
+//! keeps for deleted PersistentVolumeClaims.
 
 use std::path::Path;
 use std::time::Duration;

@@ -10,7 +10,8 @@ use crate::host::progress::LastProgress;
 #[derive(Debug, Default)]
 pub(super) struct StallWatch {
     open_requests: AtomicUsize,
-    /// Whether the last request has failed. The bytes of its repetition do not count as progress.
+    /// Whether the last request to the bucket has failed. Until a request succeeds, transferred bytes do not count as
+    /// progress.
     is_failing: AtomicBool,
     progress: LastProgress,
 }

@@ -56,7 +56,7 @@ pub(super) async fn run(
     if is_repaired {
         repository.find_damaged_backups().await?;
         repository.check.needs_repair = false;
-        // The last verification has failed, so no backup may be shown as verified.
+        // The repository was damaged and has not been verified since its repair, so no backup may be shown as verified.
         repository.check.verified_at_ms = None;
     }
     repository.save().await?;

@@ -73,8 +73,8 @@ async fn prune(repository: &mut Repository<'_>, task: &BackupTask, progress: &Pr
     }
     repository.check.damaged.retain(|id| !expired.contains(id));
 
-    // restic refuses to prune while a backup is damaged. Otherwise pruning is useful even if no backup has expired,
-    // because an interrupted backup leaves unused data.
+    // `restic prune` refuses to run while a backup is damaged. If none is damaged, run it even if no backup has
+    // expired, because an interrupted backup leaves unused data.
     let mut remark = "";
     if repository.check.damaged.is_empty() {
         let pruned = restic.run_reading(&["prune", "--quiet"], "pruning", progress).await;
@@ -91,9 +91,11 @@ async fn prune(repository: &mut Repository<'_>, task: &BackupTask, progress: &Pr
     Ok(format!("{remark}deleted {} and kept {kept}", expired.len()))
 }
 
-/// Returns the IDs of the backups to delete, and how many intact backups stay. Damaged backups do not count towards the
-/// numbers that the retention policy keeps. Nor do the backups in `of_copies`: they were taken by another control plane
-/// that was restored as a copy of this one.
+/// Returns the IDs of the backups to delete, and how many intact backups stay.
+///
+/// Damaged backups do not count towards the numbers that the retention policy keeps. Nor do the backups in the
+/// repository's list `check.of_copies`, which are never deleted here. Those were taken by another control plane that
+/// was restored as a copy of this one.
 async fn select_expired(repository: &Repository<'_>, task: &BackupTask) -> Result<(Vec<String>, usize), TaskError> {
     let restic = repository.restic;
     let damaged = &repository.check.damaged;
