@@ -9,7 +9,8 @@ use crate::typed;
 /// The label with the hash of the template, which distinguishes the Pods of a Deployment's ReplicaSets.
 pub(crate) const HASH: &str = "pod-template-hash";
 
-/// Returns the Pod template of a ReplicaSet or a Deployment, without the fields that differ between the two kinds.
+/// Returns the Pod template of a ReplicaSet or a Deployment, in a form that can be compared: without the hash label,
+/// which only the ReplicaSet has, and with each `hostPort` defaulted.
 pub(crate) fn comparable_template(object: &Value) -> Value {
     let mut template = typed::DeploymentOrReplicaSet(object).template().cloned().unwrap_or_default();
     field::remove(&mut template, &["metadata", "labels", HASH]);

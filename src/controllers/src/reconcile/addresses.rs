@@ -1,7 +1,7 @@
 //! Creates the IPAddress of a cluster IP that has none, and keeps a ServiceCIDR as long as Services depend on it.
 //!
-//! The API writes an IPAddress together with its Service. The IPAddress is missing if the Service is from a release
-//! that did not do so yet, or if the IPAddress was deleted.
+//! The API writes an IPAddress together with its Service. The IPAddress is missing if the Service was created by an
+//! earlier release of quiltd, which wrote no IPAddresses, or if the IPAddress was deleted.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -40,7 +40,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// Creates the IPAddress of `ip`, if that is allocated and has none.
+/// Creates the IPAddress of `ip`, if that address is allocated to a Service and has no IPAddress.
 fn create_address(plan: &mut Plan, view: &View<'_>, ip: &str, context: &mut ReconcileContext) -> Result<(), LoadError> {
     let key = |(group, resource): (&str, &str)| view.cluster.key(group, resource, "", ip);
     let Some((address, claim)) = key(IP_ADDRESSES).zip(key((INTERNAL_GROUP, ALLOCATED))) else { return Ok(()) };
@@ -55,7 +55,7 @@ fn create_address(plan: &mut Plan, view: &View<'_>, ip: &str, context: &mut Reco
     Ok(())
 }
 
-/// Creates the ServiceCIDR of the cluster's own range if it is missing.
+/// Creates the ServiceCIDR of the cluster's default range of cluster IPs, if that ServiceCIDR is missing.
 pub(super) fn create_default_range(
     plan: &mut Plan,
     view: &View<'_>,

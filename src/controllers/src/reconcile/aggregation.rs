@@ -24,8 +24,9 @@ const PAGE: u32 = 100;
 /// The limit on the total size of the selected roles, because the aggregated role must fit into one transaction.
 const BYTES_MAX: usize = 768 << 10;
 
-/// Whether the controllers' cache holds a role with these labels and facts. The cache needs a role's labels to find out
-/// which aggregated roles change with that role.
+/// Whether the controllers' cache holds a role with these labels and `facts` (the cached fields besides the metadata).
+///
+/// The cache needs a role's labels to find out which aggregated roles change with that role.
 pub(crate) fn is_cached(labels: &Labels, facts: &Facts) -> bool {
     matches!(facts, Facts::Gathers(_)) || labels.iter().any(|(label, _)| label != DEFAULT_LABEL.0)
 }
@@ -50,7 +51,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
         return Ok(plan);
     };
 
-    // In earlier releases, the field `rules` stayed owned by the field manager that had applied the role.
+    // This controller has to be the field manager of `rules`. Earlier releases of quiltd left that field to the manager
+    // that had applied the role, so take it over even if the rules are unchanged.
     let is_unowned = !rules.is_empty() && apply::lacks_owner_of_rules(&loaded.value);
     if is_unowned || loaded.fields().rules() != rules {
         field::set(&mut loaded.value, &["rules"], rules);

@@ -25,10 +25,11 @@ const GROUP: &str = "storage.k8s.io";
 const ATTACHED: [&str; 2] = ["status", "volumesAttached"];
 /// The prefix of the names of CSI volumes in a node's status.
 const PLUGIN: &str = "kubernetes.io/csi/";
-/// After a node was unavailable for so long, its volumes are detached even if it has not unmounted them.
+/// Once a node has been not ready or unreachable for this long, the volumes that its Pods no longer need are detached
+/// even if the node has not unmounted them.
 const UNMOUNT_SECS_MAX: u64 = 360;
 
-/// A volume of a CSI driver.
+/// A volume of a CSI driver other than quiltd's built-in one, whose volumes are directories that need no attaching.
 #[derive(Clone, Copy)]
 struct CsiVolume<'a> {
     object: &'a Object,

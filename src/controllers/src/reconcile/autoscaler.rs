@@ -32,7 +32,8 @@ use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
 /// How often an autoscaler looks at its metrics.
 const INTERVAL_MS: u64 = 15_000;
-/// How soon an autoscaler looks again for the answer of an adapter: at first, and after it has waited for a while.
+/// The shortest and the longest interval at which an autoscaler checks for the answer of an adapter. Between these
+/// bounds, the interval is a quarter of the time that the autoscaler has waited so far.
 const ANSWER_MS: u64 = 250;
 const LATE_ANSWER_MS: u64 = 2_000;
 /// After this long, a metric without an answer has failed, and the other metrics decide.
@@ -85,7 +86,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Evaluation { mut value, mut plan, mut history, is_waiting, .. } = evaluation;
 
     // Keep the transition time of `AbleToScale` if its status ends up unchanged. An evaluation that fails to scale sets
-    // it to true and back to false, which is no transition.
+    // the condition to true and back to false, which is no transition.
     if let Some(known) = condition::get(&stored.value, "AbleToScale")
         && let Some(able) = condition::get_mut(&mut value, "AbleToScale")
     {
@@ -275,6 +276,9 @@ impl Evaluation<'_> {
 
     /// Whether no other autoscaler selects one of the target's Pods. Two such autoscalers would undo each other's
     /// changes, so the conflict is reported in a condition and in Events.
+    ///
+    /// Always true below feature level 2. The *feature level* is a replicated number that the Raft leader raises once
+    /// every member supports the new behavior.
     fn is_alone(&mut self, selector: &LabelSelector) -> bool {
         self.history.selector = Some(selector.clone());
         let namespace = self.key.parts().namespace;

@@ -1,5 +1,7 @@
 //! Status of disruption budgets: how many Pods a budget covers, how many of them are healthy, and how many may be
-//! evicted now. Each eviction lowers the last number in the status itself, without waiting for this controller.
+//! evicted now.
+//!
+//! Each eviction lowers `status.disruptionsAllowed` itself, without waiting for this controller.
 
 mod scale;
 mod stale_target;
@@ -24,8 +26,8 @@ use crate::view::{LoadError, ReconcileContext, View};
 
 /// How long an allowed eviction counts against the budget while its Pod is not being deleted.
 const EVICTION_TIMEOUT_SECS: u64 = 120;
-/// The delay before the replica count of a Pod's controller is looked up again, if it is unknown. It may become known
-/// without any change of a Pod.
+/// The delay before the replica count of a Pod's controller is looked up again, if that count is unknown. The count may
+/// become known without any change of a Pod.
 const RETRY_SECS: u64 = 30;
 
 /// The Pods that a budget covers: all that it selects, even if they are being deleted or have finished.

@@ -1,6 +1,10 @@
 //! PersistentVolumeClaims: each is bound to a PersistentVolume that exists, or to a new one from its class's
-//! provisioner. The built-in provisioner makes a directory on the node of the first Pod that uses the claim. A claim
-//! that a Pod still uses is not removed.
+//! provisioner.
+//!
+//! The built-in provisioner makes a directory on the node of the first Pod that uses the claim. A claim that a Pod
+//! still uses is not removed.
+//!
+//! The built-in provisioner serves only nodes with an *agent*: `quiltd agent`, which runs Pods in place of a kubelet.
 
 mod matching;
 mod source;
@@ -287,8 +291,8 @@ impl<'a> ClaimBinder<'a> {
                     format!("volume {name:?} already bound to a different claim."),
                 );
             }
-            // Any client can write the annotation that marks a claim as bound, so only the status shows that the claim
-            // has had this volume.
+            // Bind the claim to the free volume again without checking that they match, if the claim has had this
+            // volume. Its phase must confirm that, because any client can write the annotation `BIND_COMPLETED`.
             None if was_bound && self.claim.fields().status_phase() == "Bound" => self.take(volume),
             None => match matching::find_mismatch(&volume, self.claim) {
                 Some(mismatch) => {
@@ -431,8 +435,8 @@ impl<'a> ClaimBinder<'a> {
         self.report(EventType::Normal, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
     }
 
-    /// Warns if backups are requested for a volume of another driver. Agents back up only the directories of the
-    /// built-in provisioner.
+    /// Warns if backups are requested for a volume that is not of the built-in provisioner. Agents back up only that
+    /// provisioner's directories.
     fn warn_without_backups(&mut self) -> Result<(), LoadError> {
         let volume = self.load::<kind::PersistentVolume>(self.claim.fields().volume_name())?;
         if volume.is_none_or(|volume| volume.fields().csi_driver() == LOCAL_VOLUMES) {

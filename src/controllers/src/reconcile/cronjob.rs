@@ -147,8 +147,8 @@ fn report_unexpected_jobs(plan: &mut Plan, cron: &Loaded<kind::CronJob>, unfinis
     }
 }
 
-/// Whether a Job was scheduled after the CronJob's `lastScheduleTime`. That happens if admission has refused the update
-/// of the CronJob's status.
+/// Whether a Job was scheduled after the CronJob's `lastScheduleTime`. That happens if admission has allowed the Job
+/// but refused the update of the CronJob's status.
 fn is_unrecorded(cron: &Loaded<kind::CronJob>, job: &Loaded<kind::Job>) -> bool {
     let last = cron.fields().status_last_schedule_time().and_then(Timestamp::parse);
     job.annotation(SCHEDULED_AT).and_then(Timestamp::parse) > last

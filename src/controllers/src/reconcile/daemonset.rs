@@ -33,7 +33,7 @@ use crate::view::{LoadError, ReconcileContext, View};
 const REVISION_HASH: &str = "controller-revision-hash";
 /// Label of Pods with the generation of the template, which counts the template's changes.
 const GENERATION: &str = "pod-template-generation";
-/// Taints that the Pods tolerate, as the node may need them for its recovery.
+/// Taints that every Pod of a DaemonSet tolerates, because the node may need these Pods for its recovery.
 const TOLERATED: [(&str, &str); 6] = [
     (TAINT_NOT_READY, "NoExecute"),
     (TAINT_UNREACHABLE, "NoExecute"),
@@ -116,7 +116,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     reconciler.run(&sites, context)?;
     replicaset::note_refused_plan(&mut status, view, &plan, context.now);
 
-    // Earlier revisions that still have Pods stay, and count against the limit.
+    // Earlier ControllerRevisions that still have Pods stay, and count against `revisionHistoryLimit`.
     let is_live = |revision: &Revision| live.contains(revision.label(REVISION_HASH));
     let live_earlier = history.revisions().iter().filter(|revision| is_live(revision)).count().saturating_sub(1);
     let kept = set::read_history_limit(&set).saturating_sub(live_earlier);
@@ -255,7 +255,7 @@ impl DaemonSetReconciler<'_, '_> {
         let mut lacking = Vec::new();
         let mut surplus = Vec::new();
         for site in sites {
-            // Only with a surge does a Pod start beside one that is being deleted.
+            // A Pod may start beside one that is being deleted only if `maxSurge` is above 0.
             let is_empty = if max_surge > 0 { site.live().next().is_none() } else { site.members.is_empty() };
             if site.is_wanted && is_empty {
                 lacking.push(site);
@@ -393,7 +393,8 @@ impl DaemonSetReconciler<'_, '_> {
         Ok(generation.unwrap_or_default() == 0)
     }
 
-    /// Creates new Pods beside available old ones on up to `max_surge` nodes, and beside all other old ones.
+    /// Creates new Pods beside old ones. `max_surge` limits this only on nodes whose old Pod is available. An old Pod
+    /// that is not available gets its successor at once.
     fn surge(&mut self, sites: &[Site], max_surge: i64, context: &mut ReconcileContext) -> Result<(), LoadError> {
         let is_updating = is_updating(sites);
 
@@ -421,8 +422,8 @@ impl DaemonSetReconciler<'_, '_> {
             }
         }
 
-        // Delete old Pods on unwanted nodes as far as available Pods are spare, because no successor will replace them
-        // there.
+        // Delete old Pods on unwanted nodes because no successor will replace them there. Delete only as many as there
+        // are available Pods beyond the wanted number.
         try_candidates(unwanted, spare, context, |old, context| self.delete(&old.pod, context))?;
         try_candidates(unavailable, i64::MAX, context, |(site, old), context| {
             let is_created = self.create(&site.node, context)?;

@@ -22,7 +22,7 @@ use crate::plan::Plan;
 use crate::typed;
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// Group of the control plane's own records, which no definition may expose.
+/// The API group under which the control plane stores its internal records. No definition may expose them.
 const INTERNAL: &str = well_known::INTERNAL_GROUP;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {

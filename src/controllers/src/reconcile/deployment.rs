@@ -1,8 +1,8 @@
 //! Deployments: one `ReplicaSet` per template, and rolling updates within `maxSurge` and `maxUnavailable`.
 //!
-//! Every plan has the versions of all the Deployment's `ReplicaSets` (*sets*) as preconditions. Of each set, either its
-//! desired or its running Pods are counted, whichever are more, so that there are never more than `replicas + maxSurge`
-//! Pods, even while surplus Pods are still being deleted.
+//! Every plan that writes has the versions of all the Deployment's `ReplicaSets` (*sets*) as preconditions. Of each
+//! set, either its desired or its running Pods are counted, whichever are more, so that there are never more than
+//! `replicas + maxSurge` Pods, even while surplus Pods are still being deleted.
 //!
 //! Each write of a set goes through admission as soon as it is planned, so the later steps and the status build only on
 //! what will be stored.
@@ -57,7 +57,8 @@ impl Desired {
         let replicas = deployment.replicas().unwrap_or(1).max(0);
         let recreate = deployment.strategy_type() == "Recreate";
 
-        // Recreate has no bounds: the Deployment is available when all of its Pods are.
+        // The strategy `Recreate` has neither `maxSurge` nor `maxUnavailable`: the Deployment is available when all of
+        // its Pods are.
         let mut bounds = if recreate {
             RollingBounds::default()
         } else {
@@ -115,7 +116,7 @@ impl From<LoadError> for Stop {
     }
 }
 
-/// One reconcile of a Deployment. Its methods are spread over the files of this folder.
+/// One reconcile of a Deployment. Its methods are spread over this file and its submodules.
 struct Rollout<'a> {
     view: &'a View<'a>,
     context: &'a mut ReconcileContext,
@@ -125,7 +126,7 @@ struct Rollout<'a> {
     deployment: Loaded<kind::Deployment>,
     /// The Deployment's ReplicaSets, the oldest first.
     sets: Vec<Set>,
-    /// The position of the set that has the Deployment's template.
+    /// The index in `sets` of the *new* set, which has the Deployment's template. All other sets are *old*.
     new: Option<usize>,
     desired: Desired,
     plan: Plan,
@@ -232,7 +233,8 @@ impl Rollout<'_> {
         self.plan.record_event(self.reference.clone(), kind, reason, message);
     }
 
-    /// Completes the plan with the changed Deployment, and with the versions of the objects that it does not write.
+    /// Completes the plan with the changed Deployment, and with preconditions that the Deployment and its sets are
+    /// unchanged, as far as the plan does not write them.
     fn finish(self) -> Plan {
         let Self { before, deployment, sets, mut plan, .. } = self;
         if deployment.value != *before {

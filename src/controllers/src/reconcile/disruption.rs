@@ -55,8 +55,8 @@ impl<'a, 'v> Budgets<'a, 'v> {
     /// State could not be read.
     pub fn take(&mut self, pod: &Object, now: Timestamp) -> Result<bool, LoadError> {
         // A Pod that is not ready does not count as healthy in any budget, so it can be evicted freely. The exception
-        // is a Pod whose node sends no heartbeats but has not been declared lost yet. That Pod may still serve, since a
-        // fault of the control plane may be why the heartbeats are missing.
+        // is a Pod whose node sends no heartbeats but does not have the `NoExecute` taint for that yet. That Pod may
+        // still serve, since a fault of the control plane may be why the heartbeats are missing.
         if !self.view.is_ready(pod) && !super::node::readiness::may_serve(self.view, pod)? {
             return Ok(true);
         }

@@ -1,4 +1,6 @@
-//! Endpoints and `EndpointSlices` of the Pods that a Service selects. Without a selector, users write the Endpoints.
+//! Writes the Endpoints and `EndpointSlices` (*slices*) that list a Service's *members*, the Pods that it selects.
+//!
+//! If a Service has no selector, users write its Endpoints, and this controller mirrors them to slices.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
@@ -125,8 +127,8 @@ fn labels(service: typed::Service<'_>) -> serde_json::Map<String, Value> {
     labels
 }
 
-/// Distributes the members, which are the Service's Pods, over its slices. A *settled* slice is known to be right, and
-/// is neither loaded nor written unless its free room is needed.
+/// Distributes a Service's members over its slices. A *settled* slice is known to be right, and is neither loaded nor
+/// written unless its free room is needed.
 fn write_slices(
     plan: &mut Plan,
     view: &View<'_>,
@@ -195,7 +197,8 @@ fn write_slices(
 /// The slices that are not known to be right, and the endpoints that they have to list.
 struct OpenSlices {
     existing: Vec<Loaded<kind::EndpointSlice>>,
-    /// The members of each group in `wanted`.
+    /// The members that no settled slice lists, grouped by their ports. Each group belongs to the entry of `wanted` at
+    /// the same index, which has the endpoints of these members.
     loose: Vec<Vec<Arc<Member>>>,
     wanted: Vec<Group>,
     /// One of the members that are left out because their Node does not exist.

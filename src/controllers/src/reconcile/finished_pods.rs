@@ -12,18 +12,20 @@ use crate::reconcile::job::backoff;
 use crate::reconcile::termination::is_kept_by_workload;
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// The lowest value that the limit on finished Pods can have. The limit is derived from the tenant's budget for stored
-/// objects. Even a tenant with a small budget must keep the logs of Pods that have just ended, and the failed Pods from
-/// which a Job computes its back-off.
+/// The lowest value that the limit on finished Pods can have.
+///
+/// The limit is derived from the budget for stored objects of the *tenant*, the account that owns the cluster. Even a
+/// tenant with a small budget must keep the logs of Pods that have just ended, and the failed Pods from which a Job
+/// computes its back-off.
 pub(crate) const KEPT_MIN: usize = 10;
-/// The interval at which the limit is checked. It also depends on the tenant's budget and on the tenant's other
+/// The interval at which the limit is checked. The limit also depends on the tenant's budget and on the tenant's other
 /// clusters, whose changes do not wake this controller.
 const CHECK_EVERY_SECS: u64 = 20;
 /// An end time that is further in the future than this comes from a wrong clock, and would let its Pod outlast all Pods
 /// that end later.
 const CLOCK_SKEW_SECS: u64 = 120;
 
-/// Returns the key under which this work is queued. No Pod has it, since it has no namespace.
+/// Returns the key under which this work is queued. The key has no namespace, so it cannot be the key of a Pod.
 pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
     cluster.key("", "pods", "", "finished")
 }
@@ -54,7 +56,8 @@ pub(super) fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<P
         return Ok(plan);
     }
 
-    // The Pods of a Workload are spared, because the Workload would run a deleted Pod again.
+    // The Pods of a Workload (quiltd's own kind for replicated Pods) are spared, because the Workload would run a
+    // deleted Pod again.
     let pods = view.cluster.resource("", "pods", "");
     let mut finished: Vec<_> = pods.filter(|pod| pod.is_finished_pod() && !is_kept_by_workload(view, pod)).collect();
     finished.sort_by_cached_key(|pod| (rank_pod(pod, context.now), pod.revision));

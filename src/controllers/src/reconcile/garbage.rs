@@ -182,12 +182,13 @@ struct Owners<'a> {
     waiting: Vec<&'a Owner>,
     /// The owners that do not exist.
     missing: Vec<&'a Owner>,
-    /// The revisions of the waiting and the absent owners. They become preconditions of the plan, because restoring
-    /// earlier state can bring these owners back with their uids.
+    /// The revisions of the waiting and the absent owners. They become preconditions of the plan, because restoring an
+    /// earlier state of the cluster can bring these owners back with their uids.
     versions: Vec<(Key, Revision)>,
 }
 
-/// Deletes an object without remaining owners. Removes references to missing owners from one that still has an owner.
+/// Deletes an object whose owners are all missing or waiting for their dependents. If the object still has another
+/// owner, only its references to the missing and the waiting owners are removed.
 pub(super) fn follow_owners(
     plan: &mut Plan,
     view: &View<'_>,
@@ -249,7 +250,7 @@ fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Resu
             continue;
         }
 
-        // Most kinds are not cached, so the owner is looked up in the whole state.
+        // Most kinds are not in the controllers' cache, so the owner is read from the store.
         if !loaded.contains_key(&key) {
             loaded.insert(key.clone(), view.load(&key)?.as_ref().map(StoredOwner::new));
         }

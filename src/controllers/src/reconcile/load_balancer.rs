@@ -29,7 +29,7 @@ const INGRESS: [&str; 3] = ["status", "loadBalancer", "ingress"];
 /// an endpoint changes, so it must not grow with the cluster.
 const NODES_MAX: usize = 100;
 /// The maximum number of port entries in the status of a Service, where all ports are repeated for each address. More
-/// would not fit into an object.
+/// would exceed the size limit of a stored object.
 const LISTED_PORTS_MAX: usize = 40_000;
 /// The ports that no Service gets, each with what uses it. If a Service took one, hosts could not be reached or could
 /// not reach each other.
@@ -37,7 +37,7 @@ const RESERVED: [(&str, u16, &str); 4] =
     [("TCP", 22, "SSH"), ("TCP", API_PORT, "the API"), ("TCP", 7443, "Raft"), ("UDP", 4789, "the Pod network")];
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
-/// Reasons of the condition.
+/// The reasons that `CONDITION` can have.
 const ASSIGNED: &str = "Assigned";
 const PORT_TAKEN: &str = "PortTaken";
 const NO_NODE: &str = "NoNode";
@@ -49,7 +49,8 @@ pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
     cluster.key("", "services", "", "load-balancers")
 }
 
-/// A node that carries the traffic of Services.
+/// A node that carries the traffic of Services. Only nodes with an *agent* can do that: `quiltd agent`, which runs Pods
+/// in place of a kubelet.
 struct Carrier<'a> {
     node: &'a Object,
     ready: Ready,
@@ -184,8 +185,8 @@ fn has_foreign_address(service: typed::Service<'_>) -> bool {
     ingress_addresses(service).any(|address| !written.contains(address))
 }
 
-/// Checks that no port is reserved, a node port, or held by another Service. The error has the condition's reason and
-/// message.
+/// Checks that no port is reserved, held by another Service, or in the range of node ports without being its own
+/// `nodePort`. The error has the condition's reason and message.
 fn check_ports(
     service: typed::Service<'_>,
     ports: &BTreeSet<Port>,
@@ -204,7 +205,8 @@ fn check_ports(
     Ok(())
 }
 
-/// Chooses the addresses of the nodes that serve a Service. `api_subsets` are the subsets of the API's own Endpoints.
+/// Chooses the addresses of the nodes that serve a Service. `api_subsets` are the subsets of the Endpoints
+/// `default/kubernetes`, which list the API servers.
 fn choose_addresses(
     view: &View<'_>,
     carriers: &[Carrier<'_>],
@@ -258,7 +260,7 @@ fn nodes_with_endpoints<'a>(
     Some(serving.filter_map(|pod| Some(pod.pod()?.node.as_str())).collect())
 }
 
-/// Whether something else answers at this port of the node.
+/// Whether an API server, the agent or the `hostPort` of a Pod already uses this port of the node.
 fn uses_port(view: &View<'_>, carrier: &Carrier<'_>, port: &Port, api_subsets: &[Value]) -> bool {
     let is_own = |entry: &Value| {
         typed::LoadBalancerIngress(entry).ip().parse().is_ok_and(|ip| carrier.network.addresses.contains(&ip))

@@ -21,7 +21,7 @@ const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 /// Annotations that are not copied.
 const OWN_ANNOTATIONS: [&str; 2] = [LAST_APPLIED, "endpoints.kubernetes.io/last-change-trigger-time"];
-/// Most addresses of one subset that are mirrored, and of one slice.
+/// The maximum number of addresses that are mirrored from one subset. It is also the capacity of one slice.
 const ADDRESSES_MAX: usize = 1000;
 
 /// Makes the slices of the Endpoints at `key` match their subsets.

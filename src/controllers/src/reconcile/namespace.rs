@@ -92,11 +92,12 @@ struct Content {
     remains: BTreeMap<(String, String), usize>,
     /// The number of objects, by the finalizer that holds them.
     held: BTreeMap<String, usize>,
-    /// The objects that are not removed although no finalizer holds them.
+    /// Descriptions of the objects that cannot be removed: their deletion is refused, they are unreadable, or they are
+    /// stuck Pods.
     failures: BTreeSet<String>,
     /// The messages of the deletions that admission has refused.
     refusals: Vec<String>,
-    /// An earlier attempt has failed.
+    /// Whether the namespace's conditions say that an earlier attempt to delete its objects has failed.
     is_retry: bool,
 }
 

@@ -15,7 +15,7 @@ use crate::view::{LoadError, ReconcileContext, View, parse};
 /// Namespaces from which the ConfigMap with the CA certificate is copied if the control plane does not know that
 /// certificate. The first one that has the ConfigMap is used.
 const HAVE_CA: [&str; 3] = ["kube-system", "default", "kube-public"];
-/// Group of the control plane's own records.
+/// The API group under which the control plane stores its internal records, such as the allocated cluster IPs.
 const INTERNAL: &str = well_known::INTERNAL_GROUP;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -122,8 +122,8 @@ fn create_api_service(plan: &mut Plan, view: &View<'_>, context: &mut ReconcileC
     let Some(place) = find_missing(view, "services", namespace, name)? else { return Ok(()) };
     let Some(claim) = view.cluster.key(INTERNAL, "serviceips", "", &address.to_string()) else { return Ok(()) };
     if view.source.record(&claim)?.is_some() {
-        // Schedule no retry: the address becomes free when the other Service is deleted, and the deletion of any
-        // Service causes another reconcile.
+        // Another Service has the API's cluster IP. Schedule no retry: the address becomes free when that Service is
+        // deleted, and the deletion of any Service causes another reconcile.
         tracing::warn!(%address, "cannot create Service default/kubernetes: another Service has its address");
         return Ok(());
     }

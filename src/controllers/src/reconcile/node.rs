@@ -2,7 +2,10 @@
 //! evict Pods, and draining nodes are emptied. The [brake](crate::view::brake), a rate limit on evictions, decides when
 //! a node that is not ready gets the taint that evicts. With that taint, the node counts as *lost*.
 //!
-//! Pods of Workloads are left to the Workload's controller.
+//! A node is *silent* if it has sent no heartbeat for its timeout, and *draining* if it has the taint
+//! `quilt.sh/draining`. An *agent* is `quiltd agent`, which runs a node's Pods in place of a kubelet.
+//!
+//! The Pods of a Workload, quiltd's own kind for replicated Pods, are left to the Workload's controller.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -25,7 +28,7 @@ use crate::view::{LoadError, ReconcileContext, View};
 
 /// The conditions that a kubelet reports with its heartbeats.
 const REPORTED_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
-/// Labels of a kubelet's node, each with its deprecated twin.
+/// Labels of a kubelet's node, each with the deprecated label that gets the same value.
 const TWIN_LABELS: [(&str, &str); 2] =
     [("kubernetes.io/os", "beta.kubernetes.io/os"), ("kubernetes.io/arch", "beta.kubernetes.io/arch")];
 /// Pause before an eviction that a disruption budget does not allow is retried.
@@ -166,7 +169,7 @@ fn mark_unknown(
     Ok(())
 }
 
-/// Writes the taints and labels that follow from the node's state. Returns whether it counts as lost.
+/// Writes the taints and labels that follow from the node's state. Returns whether the node counts as lost.
 fn update_node(
     plan: &mut Plan,
     view: &View<'_>,

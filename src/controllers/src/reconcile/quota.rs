@@ -16,7 +16,7 @@ use crate::plan::Plan;
 use crate::typed::kind;
 use crate::view::{LoadError, View};
 
-/// Usage is also counted after this time, whatever has changed.
+/// The usage is also counted again at this interval, even if nothing has changed.
 const AGAIN_SECS: u64 = 300;
 const PAGE: u32 = 500;
 

@@ -1,6 +1,8 @@
 //! `ReplicaSets` keep `spec.replicas` Pods, adopt matching orphans, and release Pods that no longer match. So do
 //! `ReplicationControllers`, their predecessors, whose selector is a plain map.
 //!
+//! A *set* is an object of either kind. A Pod is *active* if it is neither being deleted nor finished.
+//!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
 mod counts;
@@ -148,7 +150,8 @@ fn delete_pods(
     Ok(first_refusal)
 }
 
-/// Reports in the status why Pods are missing. The message names one refused Pod, and stays while others are refused.
+/// Sets the condition `ReplicaFailure` if the creation of a Pod was refused, and removes it otherwise. An existing
+/// condition keeps its message, even if the new refusal is about another Pod.
 pub(super) fn note_refusal(status: &mut Value, refusal: Option<&str>, now: Timestamp) {
     note_failure(status, "FailedCreate", refusal, now);
 }
@@ -172,10 +175,11 @@ fn note_failure(status: &mut Value, reason: &str, refusal: Option<&str>, now: Ti
     }
 }
 
-/// Reports a refusal like [`note_refusal`], for kinds that have no condition `ReplicaFailure` in Kubernetes. An owner
-/// of such a kind gets the condition in only three cases: its whole plan was refused; it is backed off because it keeps
-/// repeating the same work; or a mutating webhook or policy has changed a new object so that the owner would not
-/// recognize it.
+/// Reports a refusal like [`note_refusal`], for kinds that have no condition `ReplicaFailure` in Kubernetes.
+///
+/// An owner of such a kind gets the condition in only three cases: its whole plan was refused; it is backed off because
+/// it keeps repeating the same work; or a mutating webhook or policy has changed a new object so that the owner would
+/// not recognize it.
 pub(super) fn note_refused_plan(status: &mut Value, view: &View<'_>, plan: &Plan, now: Timestamp) {
     let is_refused = matches!(view.allowance, Allowance::Refused(_)) || plan.decisions.has_estranged_object;
     let refusal = if is_refused { plan.refusal.as_deref() } else { None };

@@ -52,7 +52,7 @@ impl Revision {
         typed::Metadata(&self.object.value).label(name).unwrap_or_default()
     }
 
-    /// Returns the Pod template, with the defaults of this release.
+    /// Returns the Pod template, with the defaults that the running release of quiltd applies.
     pub(super) fn template(&self) -> &Value {
         self.template.get_or_init(|| template_of(&self.unfold().value, &self.owner))
     }
@@ -76,7 +76,7 @@ impl Revision {
 /// The revisions of one owner, oldest first.
 pub(super) struct History {
     revisions: Vec<Revision>,
-    /// How often a name was taken by another template: `status.collisionCount` of the owner.
+    /// How often the name for a new revision was already taken: `status.collisionCount` of the owner.
     pub(super) collisions: i64,
 }
 

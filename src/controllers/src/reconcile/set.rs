@@ -80,7 +80,7 @@ impl<K: Revisioned> Set<K> {
     }
 }
 
-/// Whether a set or its namespace is being deleted. It then changes neither Pods nor revisions.
+/// Whether a set or its namespace is being deleted. The set's controller then changes neither Pods nor revisions.
 pub(super) fn is_ending(view: &View<'_>, set: &StoredObject) -> bool {
     set.is_terminating() || view.cluster.is_terminating(set.namespace())
 }

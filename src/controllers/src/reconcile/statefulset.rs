@@ -2,8 +2,8 @@
 //! the order of their ordinals, or in parallel.
 //!
 //! The name of a Pod is made from its ordinal, so that two can never exist for one ordinal, even if the Raft leader
-//! changes. On a node that sends no heartbeats a Pod may still run, so the controller in `termination.rs` keeps it
-//! until the node returns or is deleted.
+//! changes. On a node that sends no heartbeats a Pod may still run, so the controller in `termination.rs` keeps the Pod
+//! until the node returns, is deleted, or gets the taint `out-of-service`.
 //!
 //! An ordinal and its Pod are *wanted* if the spec asks for them, and *surplus* otherwise. A Pod is *down* if it is not
 //! available or is being deleted.
@@ -335,15 +335,15 @@ impl StatefulSetReconciler<'_, '_> {
         self.identify(&pod, ordinal, context.now)
     }
 
-    /// Deletes the Pods that the set no longer has, from the highest ordinal down. Returns whether an update may go on.
+    /// Deletes the surplus Pods, from the highest ordinal down. Returns whether an update may go on.
     fn shrink(&mut self, context: &ReconcileContext) -> Result<bool, LoadError> {
         let mut surplus = Vec::new();
         let mut lowest_down = None;
         for (ordinal, member) in
             self.members.iter().rev().filter(|(ordinal, _)| !self.desired.ordinals.contains(ordinal))
         {
-            // Set the owners of the claims before deleting the Pod. If the retention policy deletes them on scaling
-            // down, they would stay for ever unless the Pod has become their owner.
+            // Set the owners of the claims before deleting the Pod. With the retention policy `whenScaled: Delete`,
+            // garbage collection deletes the claims together with the Pod, but only if the Pod has become their owner.
             let change = self.claims.set_owners(self.plan, *ordinal, &member.pod, false, context.now)?;
             if matches!(change, OwnerChange::Postponed | OwnerChange::Refused(_)) {
                 return Ok(false);

@@ -188,8 +188,8 @@ impl<'a, 'v> Claims<'a, 'v> {
         }
     }
 
-    /// Gives the claims of `pod` the owner that the retention policy asks for. `is_wanted` says whether the set still
-    /// has the Pod's ordinal.
+    /// Gives the claims of `pod` the owner that the retention policy asks for. `is_wanted` says whether the set's spec
+    /// still asks for a Pod with this ordinal.
     pub(super) fn set_owners(
         &self,
         plan: &mut Plan,
@@ -206,7 +206,8 @@ impl<'a, 'v> Claims<'a, 'v> {
         for (_, key) in self.list_claims(ordinal) {
             let Some(cached) = self.view.cluster.get(&key) else { continue };
             if cached.owners.iter().any(|owner| !is_ours(&owner.uid) && self.names_set_or_pod(owner, pod)) {
-                // The claim belongs to an earlier set or Pod with the same name, and is deleted with that.
+                // The claim belongs to an earlier set or Pod with the same name, and is deleted together with that
+                // owner.
                 continue;
             }
 

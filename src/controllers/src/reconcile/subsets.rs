@@ -13,7 +13,7 @@ pub(super) const ADDRESS_LISTS: [(&str, bool); 2] = [("addresses", true), ("notR
 /// The canonical form can repeat each address for each port. Subsets that could grow beyond this size stay as they are.
 const REPACKED_BYTES_MAX: usize = 1 << 20;
 
-/// Whether each address is ready. The key has its IP and the uid of its target.
+/// Whether each address is ready. An address is identified by its IP and the uid in its `targetRef`.
 type Readiness<'a> = BTreeMap<(&'a str, &'a str), bool>;
 
 /// Returns the canonical form. An address that is listed both as ready and as not ready is not ready.

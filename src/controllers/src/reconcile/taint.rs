@@ -1,8 +1,11 @@
 //! Evicts Pods from nodes with taints of effect `NoExecute`, each after the time for which it tolerates them.
 //!
-//! The time runs from when the taint was added, or from when the Pod was bound if that was later. Both are stored in
-//! the objects, so a new Raft leader waits no longer than the old one. For the taints of a node that is not ready, time
-//! without a leader does not count, because the node may have tried in vain to report then.
+//! The time runs from when the taint was added, or from when the Pod was bound if that was later. Both times are stored
+//! in the objects, so a new Raft leader waits no longer than the old one. For the taints of a node that is not ready,
+//! time without a leader does not count, because the node may have tried in vain to report then.
+//!
+//! An *agent* is `quiltd agent`, which runs a node's Pods in place of a kubelet. A *Workload* is quiltd's own kind for
+//! replicated Pods.
 
 use quilt_values::condition;
 use quilt_values::disruption::Disruption;
@@ -76,8 +79,8 @@ pub(super) fn evict(
         if !is_silent_agent || !pod.finalizers.is_empty() || has_identity(pod) {
             evict_pod(plan, view, pod, context.now)?;
         } else if pod.deletion.is_none() {
-            // The silent agent cannot report the Pod's end, so the Pod is removed at once. When the agent reconnects,
-            // it stops the Pods that are no longer assigned to it.
+            // An agent that sends no heartbeats cannot report the Pod's end, so the Pod is removed at once. When the
+            // agent reconnects, it stops the Pods that are no longer assigned to it.
             let group = plan.begin_group();
             report_pod(plan, pod, "Marking for deletion");
             plan.delete_cached(pod);
@@ -143,7 +146,7 @@ fn counts_down(view: &View<'_>, pod: &Object, taint: &Taint) -> bool {
 fn find_tolerated_secs(view: &View<'_>, pod: &PodFacts, taint: &Taint) -> Option<u64> {
     match pod.tolerations.iter().find(|one| one.tolerates(&taint.key, &taint.value, &taint.effect)) {
         Some(toleration) => toleration.seconds(),
-        // The Pod was created before Pods got default tolerations, so use the default time.
+        // The Pod was created by a release of quiltd that added no default tolerations, so use the default time.
         None if is_of_unavailable_node(taint) => Some(view.settings.pod_toleration_secs),
         None => Some(0),
     }

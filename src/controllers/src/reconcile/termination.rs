@@ -6,6 +6,9 @@
 //! successor would have the same name and claims. The exception is a node with the taint
 //! `node.kubernetes.io/out-of-service`, which declares that nothing runs there.
 //!
+//! An *agent* is `quiltd agent`, which runs a node's Pods in place of a kubelet. A *Workload* is quiltd's own kind for
+//! replicated Pods.
+//!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
 use quilt_objects::kinds::split_api_version;
@@ -180,7 +183,7 @@ pub(super) fn record_disruption(pod: &mut Value, disruption: Disruption<'_>, now
     }
 }
 
-/// Returns since when a node is not ready, whether or not its Pods are evicted.
+/// Returns since when a node has been not ready, whether or not it has the `NoExecute` taint that evicts its Pods.
 fn unavailable_since(view: &View<'_>, node: &Object) -> Option<Timestamp> {
     if !view.is_unavailable(node.name()) {
         return None;
@@ -191,7 +194,9 @@ fn unavailable_since(view: &View<'_>, node: &Object) -> Option<Timestamp> {
     taints.map(|taint| taint.since.unwrap_or_default()).min()
 }
 
-/// Whether no two Pods with this Pod's name may run: its owner chooses the name, and may give it to a successor.
+/// Whether the Pod must have stopped before its name is used again, because its owner chooses the name and may give it
+/// to a successor.
+///
 /// StatefulSets do that, and so do custom resources, such as those of databases.
 #[must_use]
 pub fn has_identity(pod: &Object) -> bool {

@@ -25,7 +25,8 @@ use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, ReconcileContext, View, parse_as};
 
 const PHASE_TIME: [&str; 2] = ["status", "lastPhaseTransitionTime"];
-/// The namespace of the cleaner Pods. They mount a volume without a claim, which agents allow only in this namespace.
+/// The namespace of the cleaner Pods. They mount a volume without a claim, which `quiltd agent` on the node allows only
+/// in this namespace.
 const NAMESPACE: &str = "kube-system";
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -38,7 +39,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     let relation = relation(view, &volume);
     // Confirm in the stored state that the claim is gone, because the cache may be older than the volume. A mistake
-    // would lose data: a driver deletes a released volume without looking for its claim again.
+    // would lose data: a CSI driver deletes a released volume without looking for its claim again.
     if matches!(relation, Relation::Left) && !rely_on_absent_claim(&mut plan, view, &volume)? {
         plan.requeue(context.now.plus_secs(1));
         return Ok(plan);
@@ -135,7 +136,7 @@ pub(super) fn set_phase(volume: &mut Value, phase: &str, now: Timestamp) -> bool
 
 /// The relation between a volume and the claim that it names.
 enum Relation {
-    /// The volume has never had a claim.
+    /// The volume's `claimRef` is missing or has no uid.
     Free,
     /// The claim is about to get the volume.
     Reserved,
@@ -190,7 +191,7 @@ fn deletes_data(volume: &Loaded<kind::PersistentVolume>) -> bool {
     volume.fields().csi_driver() == LOCAL_VOLUMES && volume.fields().persistent_volume_reclaim_policy() == "Delete"
 }
 
-/// Whether a volume that its claim has not taken is offered to other claims.
+/// Whether a volume may be offered to other claims after the claim that it names was bound to another volume.
 fn is_reusable(volume: &Loaded<kind::PersistentVolume>) -> bool {
     let is_retained = volume.fields().persistent_volume_reclaim_policy() != "Delete";
     volume.annotation(PROVISIONED_BY).is_none_or(|provisioner| is_retained && provisioner != LOCAL_VOLUMES)

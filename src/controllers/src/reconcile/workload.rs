@@ -1,11 +1,12 @@
-//! The controller of Workloads. A Workload has exactly `replicas` numbered *slots*, from index 0 upwards, and each slot
-//! is filled by one Pod.
+//! The controller of Workloads, quiltd's own kind for replicated Pods. A Workload has exactly `replicas` numbered
+//! *slots*, from index 0 upwards, and each slot is filled by one Pod.
 //!
-//! A slot has a *placement id*, which stays the same when its Pod is replaced. To move a slot to another node, this
-//! controller creates an unbound replacement Pod that names the Pod it replaces. The scheduler binds the replacement,
-//! deletes the old Pod and updates the slot in one transaction. A Pod that may stay on its node is never moved, unless
-//! a client has requested a number of moves to *spread* the Pods evenly. Then they move one after the other, and the
-//! scheduler refuses moves that make no difference.
+//! A slot has a *placement id*, a uid that its Pods carry in an annotation and that stays the same when its Pod is
+//! replaced. To move a slot to another node, this controller creates an unbound replacement Pod that names the Pod it
+//! replaces. The scheduler binds the replacement, deletes the old Pod and updates the slot in one transaction. A Pod
+//! that may stay on its node is never moved, unless a client has requested a number of moves to *spread* the Pods
+//! evenly. Then the Pods move one after the other, and the scheduler refuses a move that would not make the spread more
+//! even.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -265,8 +266,8 @@ impl SlotReconciler<'_, '_> {
     /// Keeps `slot` filled by a Pod of the current spec, on a node that may keep it.
     fn reconcile_slot(&mut self, mut slot: Slot, context: &mut ReconcileContext) -> Result<Slot, LoadError> {
         let replacement = self.replacement(&slot);
-        // Check the Pod's placement id too, as agents do. In a Workload that release 0.3.0 has written, two slots may
-        // name the same Pod.
+        // Check the Pod's placement id too, as `quiltd agent` does on the node. In a Workload that quiltd 0.3.0 has
+        // written, two slots may name the same Pod.
         let named = self.live.get(&slot.pod_name);
         let Some(pod) = named.filter(|pod| pod.annotation(PLACEMENT_ID) == Some(&slot.placement_id)).cloned() else {
             // Another client has deleted the Pod: its replacement fills the slot, or a new Pod if there is none.
@@ -391,7 +392,8 @@ impl SlotReconciler<'_, '_> {
         Ok(())
     }
 
-    /// Creates a Pod for `slot`, with further annotations. Returns its name, or `None` if its namespace does not permit it.
+    /// Creates a Pod for `slot`, with further annotations. Returns its name, or `None` if its creation is refused or an
+    /// earlier creation in this plan was.
     fn create_pod(
         &mut self,
         slot: &Slot,

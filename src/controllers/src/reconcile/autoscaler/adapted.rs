@@ -32,7 +32,8 @@ impl From<String> for Unknown {
     }
 }
 
-/// The proposed replicas, the metric's name in conditions, and its field `current` in the status.
+/// The proposed replicas, the name by which the autoscaler's conditions refer to the metric, and the field `current` of
+/// the metric's entry in `status.currentMetrics`.
 type Proposed = Result<(i64, String, Value), Unknown>;
 
 /// One metric of an autoscaler.

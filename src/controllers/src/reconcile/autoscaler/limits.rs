@@ -56,7 +56,8 @@ pub(super) fn limit(
     let lowest = recent("scaleUp", 0).fold(recommended, min);
     let highest = recent("scaleDown", DOWNSCALE_WINDOW_SECS).fold(recommended, max);
 
-    // With a behavior, earlier recommendations only hold a change back. Without one, the highest of them applies.
+    // With `spec.behavior`, earlier recommendations can only make a change smaller. Without it, the highest recent
+    // recommendation applies, even if that is above the current replicas.
     let stable = if behavior.is_some() { range.current.clamp(lowest, highest) } else { highest };
     let reason = if stable < recommended {
         let message = "recent recommendations were lower than current one, applying the lowest recent recommendation";
@@ -188,7 +189,8 @@ mod tests {
         assert_eq!(limit(20, range(4), Some(&behavior), &shrunk, NOW).replicas, 11);
     }
 
-    /// Without rules, replicas double at most, and are removed once nothing has asked for them in five minutes.
+    /// Without `spec.behavior`, replicas double at most, and are removed once nothing has asked for them in five
+    /// minutes.
     #[test]
     fn defaults() {
         let decide = |recommended, current, history: &History| {

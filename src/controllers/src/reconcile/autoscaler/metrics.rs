@@ -23,7 +23,7 @@ const CPU_INITIALIZATION_SECS: u64 = 300;
 const INITIAL_READINESS_SECS: u64 = 30;
 /// The maximum number of metrics that are evaluated for one autoscaler, because each may read all Pods of the target.
 const METRICS_MAX: usize = 32;
-/// The default tolerance, a tenth, in billionths.
+/// The default for how far the usage may differ from its target without any scaling: 10 %, in billionths.
 const TOLERANCE: i128 = 100_000_000;
 
 /// The Pods of an autoscaler's target, and the state of the evaluation.
@@ -122,7 +122,8 @@ pub(super) fn recommend(
     Ok((!is_waiting).then_some(all))
 }
 
-/// The proposed replicas, the metric's name in conditions, and its entry in `status.currentMetrics`.
+/// The proposed replicas, the name by which the autoscaler's conditions refer to the metric, and its entry in
+/// `status.currentMetrics`.
 type Evaluated = Result<(i64, String, Value), Failure>;
 
 /// Evaluates a metric of the type `Resource` or `ContainerResource`.
@@ -278,7 +279,7 @@ fn used(usage: &Measured<PodUsage>, resource: &str, container: Option<&str>) -> 
 }
 
 /// Returns the request of a Pod, or of `only` one of its containers, in thousandths. Without requests at the Pod level,
-/// init containers and overhead do not count, and every container needs a request of its own.
+/// only containers and sidecars count, and each of them needs a request of its own.
 fn request(pod: &Value, resource: &str, only: Option<&str>) -> Result<i128, String> {
     let spec = &pod["spec"];
     let pod = typed::Metadata(pod).name();

@@ -1,5 +1,7 @@
-//! Computes how many replicas one metric proposes, from the usage of the Pods. The rules for Pods that are not ready or
-//! have no values are those of Kubernetes. All amounts are in thousandths.
+//! Computes how many replicas one metric proposes, from the usage of the Pods.
+//!
+//! The rules for Pods that are not ready or have no values are those of Kubernetes. Usage and requests are in
+//! thousandths of their unit, such as millicores.
 
 /// The state and the request of one Pod of the autoscaler's target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -44,7 +44,7 @@ pub(super) fn sum_scales<'a>(
     Ok(scales.into_values().fold(0, i64::saturating_add).clamp(0, i32::MAX.into()))
 }
 
-/// Returns the reference to the Deployment, if `owner` is a `ReplicaSet` of one that exists.
+/// If `owner` is a `ReplicaSet` whose Deployment exists, returns the `ReplicaSet`'s owner reference to that Deployment.
 fn find_deployment<'a>(view: &View<'a>, budget: &Object, owner: &Owner) -> Option<&'a Owner> {
     let find = |owner: &Owner, resource: &str| {
         let key = find_key(view, budget, owner)?;

@@ -14,10 +14,11 @@ use crate::plan::Plan;
 use crate::view::{LoadError, View};
 
 pub(super) enum Source {
-    /// The directory of another claim. `original` has the name of that claim's volume, and the claim's uid.
+    /// The directory of another claim, which is copied. `handle` is the `volumeHandle` that names the directory on
+    /// `node`. `original` has the name of the other claim's volume, and that claim's uid.
     Clone { handle: String, node: String, original: [String; 2] },
-    /// The ConfigMap that names the backup to restore. The request is not a part of the claim, because the claim may be
-    /// created by a StatefulSet instead of the user.
+    /// The ConfigMap that names the backup to restore. The backup is not named in the claim itself, because the claim
+    /// may be created by a StatefulSet instead of the user.
     Backup(StoredObject),
 }
 
@@ -26,8 +27,10 @@ impl Source {
         if let Self::Clone { node, .. } = self { Some(node) } else { None }
     }
 
-    /// Returns the description of the source for the node's agent, which fills the directory. A backup is restored only
-    /// once, so the plan that creates the volume also deletes the ConfigMap that names the backup.
+    /// Returns the description of the source for `quiltd agent`, which fills the directory on its node.
+    ///
+    /// A backup is restored only once, so the plan that creates the volume also deletes the ConfigMap that names the
+    /// backup.
     pub(super) fn consume(&self, plan: &mut Plan) -> Value {
         match self {
             Self::Clone { handle, original, .. } => json!({"volume": handle, "original": original}),

@@ -21,7 +21,7 @@ const OWN_ANNOTATIONS: [&str; 6] = [LAST_APPLIED, REVISION, HISTORY, DESIRED, MA
 /// Maximum length of the list of earlier revisions of a set.
 const HISTORY_BYTES_MAX: usize = 2000;
 
-/// Adds a revision to a list. Drops the oldest ones if it becomes too long.
+/// Appends a revision number to a comma-separated list. Drops the oldest numbers if the list becomes too long.
 fn with_revision(history: &str, number: i64) -> String {
     let all = format!("{history},{number}");
 
@@ -201,8 +201,8 @@ impl Rollout<'_> {
         annotation(&self.before, ROLLBACK_TO).parse().ok()
     }
 
-    /// Removes a rollback annotation that an earlier release has ignored. The next change of the spec would make it
-    /// seem new.
+    /// Removes a rollback annotation that an earlier release of quiltd has ignored. After the next change of the spec,
+    /// the annotation would otherwise look like a new request.
     pub(super) fn drop_ignored_rollback(&mut self) {
         if annotation(&self.before, ROLLBACK_TO).parse::<i64>().is_ok() {
             field::remove(&mut self.deployment.value, &["metadata", "annotations", ROLLBACK_TO]);

@@ -1,5 +1,7 @@
 //! Sizes a Deployment's `ReplicaSets` (*sets*): in a rolling update, and when `replicas` changes during one. A set is
 //! *active* if its `replicas` is above 0.
+//!
+//! The *new* set has the Deployment's current template, and all other sets are *old*.
 
 use std::cmp::Reverse;
 
@@ -20,7 +22,7 @@ impl Rollout<'_> {
         if self.sets[index].replicas() == replicas { Ok(()) } else { self.write_size(index, replicas) }
     }
 
-    /// Writes the size of a set, and notes the Deployment's size in it.
+    /// Writes the size of a set, and annotates the set with the Deployment's `replicas` and with `replicas + maxSurge`.
     fn write_size(&mut self, index: usize, replicas: i64) -> Result<(), Stop> {
         let before = self.sets[index].replicas();
         let mut changed = self.sets[index].loaded.value.clone();
@@ -75,7 +77,7 @@ impl Rollout<'_> {
         if let Some(new) = self.new_set().filter(|set| is_saturated(set)) {
             // The new set is complete, so the old sets are scaled to 0, with one exception. quiltd 0.4.0 kept the old
             // Pods of a paused rollout, and upgrading quiltd must not delete them. That release's Pods are recognised
-            // by having no generation.
+            // by having no `metadata.generation`.
             let mut pods = self.view.cluster.pods_of(new.loaded.uid()).filter_map(|pod| pod.pod());
             if !self.was_scaled() && pods.any(|facts| facts.generation == 0) {
                 return Vec::new();

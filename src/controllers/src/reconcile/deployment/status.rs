@@ -134,8 +134,8 @@ impl Rollout<'_> {
             return condition::remove(&mut self.deployment.value, PROGRESSING);
         }
 
-        // Leave the condition of a completed rollout as it is. Scaling and the loss of Pods are no rollout, and have no
-        // deadline.
+        // Leave the condition of a completed rollout as it is. Scaling and replacing lost Pods do not count as a
+        // rollout, so they have no progress deadline.
         if self.progress().reason() == COMPLETE && self.count("replicas") == self.count_updated() {
             return;
         }

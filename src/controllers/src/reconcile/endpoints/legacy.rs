@@ -1,6 +1,8 @@
-//! [`Addresses`]: the Endpoints of a Service, which preceded EndpointSlices. They are one object however many Pods
-//! there are, so large Endpoints are not written for every change: a *pause* without writes follows each write. The
-//! pause does not delay the slices. A *member* is a Pod that the Service selects.
+//! [`Addresses`]: the Endpoints of a Service, which preceded EndpointSlices.
+//!
+//! They are one object however many Pods there are, so large Endpoints are not written for every change: a *pause*
+//! without writes follows each write. The pause does not delay the EndpointSlices (*slices*). A *member* is a Pod that
+//! the Service selects.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
@@ -19,8 +21,9 @@ use crate::reconcile::{mirroring, subsets};
 use crate::typed::{self, Loaded, kind};
 use crate::view::{self, LoadError, ReconcileContext, Urgency, View};
 
-/// Endpoints with larger subsets would not fit into an object. They are truncated to as many addresses as in
-/// Kubernetes, ready ones first, and get the annotation [`OVER_CAPACITY`].
+/// Endpoints whose subsets are larger than this would exceed the size limit of a stored object.
+///
+/// They are truncated to 1000 addresses as in Kubernetes, ready ones first, and get the annotation [`OVER_CAPACITY`].
 const SUBSETS_BYTES_MAX: usize = 1_400 << 10;
 const TRUNCATED_ADDRESSES: usize = 1_000;
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
@@ -51,8 +54,8 @@ pub(super) struct Addresses {
     paused_until_ms: u64,
 }
 
-/// What is known about whether the stored Endpoints list the right addresses. It is reset whenever an address changes,
-/// unless truncation leaves that address out.
+/// What is known about whether the stored Endpoints list the right addresses. This knowledge is reset whenever an
+/// address changes, unless truncation leaves that address out.
 #[derive(Default)]
 enum Compared {
     #[default]
@@ -203,7 +206,8 @@ impl Addresses {
         Ok(uid)
     }
 
-    /// Writes the subsets, the labels and the annotation into `endpoints`. Returns whether that changes anything.
+    /// Writes the subsets, the labels and the annotation `OVER_CAPACITY` into `endpoints`. Returns whether that changes
+    /// anything.
     fn fill(&mut self, endpoints: &mut Value, service: &Loaded<kind::Service>) -> bool {
         let all = (self.bytes <= SUBSETS_BYTES_MAX).then(|| self.subsets(usize::MAX));
         let all = all.filter(|all| all.iter().map(size).sum::<usize>() <= SUBSETS_BYTES_MAX);

@@ -1,5 +1,5 @@
-//! [`Members`]: the Pods that a Service selects. They stay in memory between reconciles, so that the change of one Pod
-//! requires loading and writing only one EndpointSlice.
+//! [`Members`]: the Pods that a Service selects (its *members*). They stay in memory between reconciles, so that the
+//! change of one Pod requires loading and writing only one EndpointSlice.
 //!
 //! A slice is *settled* if it is known to list its members correctly. Members that no settled slice lists are *loose*.
 
@@ -33,7 +33,7 @@ pub(super) struct Member {
     pub(super) key: Key,
     uid: Box<str>,
     pub(super) node: Box<str>,
-    /// The Pod's Node does not exist, and the Service does not publish all addresses.
+    /// The Pod's Node does not exist, and the Service does not have `publishNotReadyAddresses`.
     pub(super) lacks_node: bool,
     hostname: Option<Box<str>>,
     /// The zone of the Pod's node, empty if the node has no zone. `None` if the Node does not exist.
@@ -50,7 +50,7 @@ struct Settled {
 }
 
 pub(super) struct Members {
-    /// The revision of the Service.
+    /// The revision of the Service for which the members were collected.
     made_for: Revision,
     selector: LabelSelector,
     /// Pods that may have changed since the last reconcile.
@@ -61,7 +61,7 @@ pub(super) struct Members {
     loose: BTreeSet<Arc<Member>>,
     settled: BTreeMap<Key, Settled>,
     pub(super) addresses: Addresses,
-    /// The zones' shares of the endpoints, if the Service has the topology mode `Auto`.
+    /// Which zone each endpoint is to serve, if the Service has the topology mode `Auto`.
     pub(super) zones: Option<ZoneShares>,
     /// The distinct lists of ports, which members with the same ports share.
     port_lists: BTreeSet<Arc<str>>,

@@ -43,7 +43,8 @@ pub(super) struct ZoneShares {
     loans: Result<Loans, Obstacle>,
 }
 
-/// Returns the zone and the allocatable resources of a node that counts for the shares.
+/// Returns the zone and the allocatable resources (as JSON) of a node, if its CPU counts towards its zone's share: the
+/// node is ready and has no control-plane role.
 pub(crate) fn describe_node(node: &Object) -> Option<(&str, &str)> {
     let facts = node.node()?;
     if facts.ready != Ready::Yes || CONTROL_PLANE_ROLES.iter().any(|role| node.labels.contains_key(role)) {

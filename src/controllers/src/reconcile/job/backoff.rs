@@ -25,8 +25,8 @@ pub(crate) fn ended_at(pod: &Object) -> Timestamp {
     pod.pod().and_then(|facts| facts.ended).unwrap_or(pod.created)
 }
 
-/// Returns when a Pod has failed. One whose containers have not ended has failed when it lost its readiness, or else when
-/// it was deleted.
+/// Returns when a Pod has failed. If its containers have not ended, that is the time at which it stopped being ready,
+/// or else the time at which its deletion was requested.
 pub(super) fn find_failure_time(view: &View<'_>, pod: &Object) -> Result<Timestamp, LoadError> {
     if let Some(ended) = pod.pod().and_then(|facts| facts.ended) {
         return Ok(ended);

@@ -24,7 +24,7 @@ pub(super) struct Ended {
 pub(super) enum End {
     Success,
     Failure(Action),
-    /// The Pod was stopped because its Job has failed. It counts as a failure, but not against its index.
+    /// The Pod was stopped because its Job has failed. It counts as a failure, but not towards `backoffLimitPerIndex`.
     Stopped,
     /// The Job has no use for the Pod, and does not count it.
     Dismissed,
@@ -75,7 +75,7 @@ impl Ended {
         }
     }
 
-    /// Whether the Pod's index has failed for good, so that no other Pod gets it.
+    /// Whether the Pod's index has failed for good, so that no further Pod is created for that index.
     pub(super) fn fails_index(&self, spec: &Spec) -> bool {
         spec.backoff_limit_per_index.is_some_and(|limit| {
             self.end == End::Failure(Action::FailIndex)

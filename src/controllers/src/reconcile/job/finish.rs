@@ -28,7 +28,8 @@ pub(super) enum Outcome {
 impl Outcome {
     const ALL: [Self; 2] = [Self::Complete, Self::Failed];
 
-    /// The condition of a Job that will have this outcome once its last Pods have ended.
+    /// Returns the condition that *announces* this outcome: the Job will have the outcome once its last Pods have
+    /// ended.
     const fn announcement(self) -> &'static str {
         match self {
             Self::Complete => "SuccessCriteriaMet",
@@ -129,7 +130,8 @@ pub(super) fn job_condition(kind: &str, status: &str, reason: &str, message: &st
     })
 }
 
-/// Decides whether the Job is to finish before it has its completions. `counts` includes the Pods in `ended`.
+/// Decides whether the Job is to finish for another reason than reaching `spec.completions`, or keeps the finish that
+/// is already announced. `counts` includes the Pods in `ended`.
 pub(super) fn decide(
     job: typed::Job<'_>,
     spec: &Spec,

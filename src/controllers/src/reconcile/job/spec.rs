@@ -4,17 +4,18 @@ use crate::cache::object::{Object, Phase};
 use crate::typed;
 
 pub(super) struct Spec {
-    /// Most Pods that run at a time.
+    /// The maximum number of Pods that run at the same time.
     pub(super) parallelism: usize,
-    /// The number of successful Pods that completes the Job. Without it, the first success does, once the other Pods
-    /// have ended.
+    /// The number of successful Pods that completes the Job. If this is `None`, the Job is complete once one Pod has
+    /// succeeded and all other Pods have ended.
     pub(super) completions: Option<i64>,
     pub(super) backoff_limit: i64,
     pub(super) backoff_limit_per_index: Option<i64>,
     pub(super) max_failed_indexes: Option<i64>,
     pub(super) is_indexed: bool,
     pub(super) is_suspended: bool,
-    /// A Pod that is being deleted counts as failed, and is replaced, only when it has ended.
+    /// Whether a Pod that is being deleted has to reach the phase `Failed` before it counts as failed and is replaced.
+    /// Otherwise both happen as soon as its deletion begins.
     pub(super) replaces_only_failed: bool,
 }
 
@@ -33,7 +34,10 @@ impl Spec {
         }
     }
 
-    /// Whether the Pod has failed. One that is being deleted may never report its end.
+    /// Whether the Pod counts as failed: it has the phase `Failed`, or it is being deleted without having succeeded.
+    ///
+    /// The second case exists because a deleted Pod may never reach a final phase. It does not apply if
+    /// `replaces_only_failed` is set.
     pub(super) fn has_failed(&self, pod: &Object) -> bool {
         let phase = pod.pod().map(|facts| facts.phase).unwrap_or_default();
         phase == Phase::Failed || (!self.replaces_only_failed && pod.deletion.is_some() && phase != Phase::Succeeded)

@@ -1,5 +1,7 @@
-//! [`JobSync`]: one reconcile of a Job that has not finished. It counts the Pods that have ended, then creates or deletes
-//! Pods, and writes the status with them.
+//! [`JobSync`]: one reconcile of a Job that has not finished. It counts the Pods that have ended, then creates or
+//! deletes Pods, and writes the Job's status.
+//!
+//! A Pod keeps the Job's finalizer until it is *counted*, which means added to the counters in the Job's status.
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction. Its size is limited.
 
@@ -160,8 +162,8 @@ impl<'a> JobSync<'a> {
                 continue;
             }
 
-            // Stop reading once the plan has enough Pods to count, unless the Job has `backoffLimitPerIndex`. There a
-            // failed Pod may have to wait for its replacement before it is counted, so all Pods are read.
+            // Stop reading once the plan has enough Pods to count, unless the Job has `backoffLimitPerIndex`. In such a
+            // Job, a failed Pod may have to wait for its replacement before it is counted, so all Pods are read.
             if new.len() >= COUNTED_MAX && self.spec.backoff_limit_per_index.is_none() {
                 self.is_partial = true;
                 continue;
@@ -227,9 +229,11 @@ impl<'a> JobSync<'a> {
         Ok(())
     }
 
-    /// Deletes the Pods that still run. They keep their finalizers, and the next plan counts them. Returns whether the
-    /// Job may get the condition `SuccessCriteriaMet` or `FailureTarget`, which announces its outcome. As in
-    /// Kubernetes, it may not while a deletion is refused, unless its `podFailurePolicy` has failed it.
+    /// Deletes the Pods that still run. They keep their finalizers, and the next plan counts them.
+    ///
+    /// Returns whether the Job may get the condition `SuccessCriteriaMet` or `FailureTarget`, which announces its
+    /// outcome. As in Kubernetes, the Job gets neither while admission refuses a deletion, unless the Job fails because
+    /// of its `podFailurePolicy`.
     fn stop_pods(&mut self, finish: &Finish, now: Timestamp) -> Result<bool, LoadError> {
         let mut is_refused = false;
         for pod in std::mem::take(&mut self.active) {
@@ -357,7 +361,8 @@ impl<'a> JobSync<'a> {
         Ok(())
     }
 
-    /// Whether the backoff after the failure of an index is over. If not, the Job is reconciled again when it ends.
+    /// Whether the backoff after the failure of an index is over. If not, the Job is reconciled again when the backoff
+    /// ends.
     fn is_due(&mut self, failed: &Ended, now: Timestamp) -> Result<bool, LoadError> {
         let (counted, ignored) = failed.failures_of_index();
         let failures = usize::try_from(counted.saturating_add(ignored)).unwrap_or(usize::MAX);
@@ -381,8 +386,8 @@ impl<'a> JobSync<'a> {
         Indexes::missing(&done, &taken, self.spec.completions.unwrap_or_default(), missing)
     }
 
-    /// Takes the Pods to be deleted from the active ones: all whose index is invalid or has another Pod, and at least
-    /// `count`. The Pods that have made the least progress go first.
+    /// Takes the Pods to be deleted from the active ones: every Pod with an invalid or duplicate index, and further
+    /// Pods until `count` are taken. The Pods that have made the least progress go first.
     fn take_surplus(&mut self, count: usize) -> Vec<Arc<Object>> {
         let view = self.view;
         self.active.sort_by_cached_key(|pod| {
@@ -456,7 +461,7 @@ const fn end_of_stopped_pod(outcome: Outcome) -> End {
     }
 }
 
-/// Whether this very Pod waits for its replacement.
+/// Whether `ended` is the Pod that is held for its index, and so is counted only when its replacement is created.
 fn is_held(held: &BTreeMap<i64, &Ended>, ended: &Ended) -> bool {
     let same = |index| held.get(&index).is_some_and(|held| held.pod.key == ended.pod.key);
     ended.index.is_some_and(same)

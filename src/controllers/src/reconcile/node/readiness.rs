@@ -1,8 +1,9 @@
 //! Marks the Pods on a *silent* node, one without heartbeats, as not ready, by their condition `Ready`.
 //!
-//! A kubelet that returns corrects the status of its Pods. An agent does not, because the Quilt API does not ask it to
-//! repeat its reports. So for the Pods of an agent, the condition gets a special `reason`, by which the controller
-//! later recognizes its own *mark* and removes it.
+//! A kubelet that returns corrects the status of its Pods. An *agent* (`quiltd agent`, which runs Pods in place of a
+//! kubelet) does not, because it reports through quiltd's own REST API, which does not ask it to repeat its reports. So
+//! for the Pods of an agent, the condition gets a special `reason`, by which the controller later recognizes its own
+//! *mark* and removes it.
 
 use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;

@@ -34,7 +34,7 @@ pub(super) fn sync_taints(node: &mut Loaded<kind::Node>, ready: Ready, standing:
 
     let mut taints = before.to_vec();
     taints.retain(|taint| match identify(taint) {
-        // Uncordoning through the Kubernetes API ends draining.
+        // Keep the taint `quilt.sh/draining` only while the node is cordoned, so that `kubectl uncordon` ends a drain.
         (TAINT_DRAINING, _) => is_cordoned,
         id => !is_managed(id) || wanted.contains(&id),
     });

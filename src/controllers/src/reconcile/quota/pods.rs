@@ -71,8 +71,9 @@ pub(super) fn count(
         }
     }
 
-    // `keep` stores the tally for the next reconcile only if it covers at least `PODS_MIN` Pods. Count the Pods outside
-    // the quota's scope for that too, because a stored tally also saves reading them.
+    // `keep` stores the `PodUsage` for the next reconcile only if the number of Pods passed to it is at least
+    // `PODS_MIN`. Include the Pods outside the quota's scope in that number, because a stored `PodUsage` also saves
+    // reading them.
     let some = view.cluster.resource("", "pods", key.parts().namespace).take(PODS_MIN).count();
     let sum = tally.sum();
     let pods = tally.pods.len().max(some);

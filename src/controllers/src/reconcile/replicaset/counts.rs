@@ -17,8 +17,8 @@ use crate::view::View;
 
 /// A failed Pod delays new ones only for this long after its creation.
 const FAILURE_WINDOW_SECS: u64 = 3_600;
-/// Each missing Pod may fail this many times before its successor waits. The backoff then doubles from 1 to 256
-/// seconds.
+/// The number of recent failed Pods per missing Pod that cause no backoff. With each further failure per missing Pod,
+/// the backoff doubles, from 1 to 256 seconds.
 const FREE_FAILURES: usize = 2;
 const DOUBLINGS_MAX: usize = 8;
 
@@ -104,8 +104,8 @@ impl Counts {
         }
     }
 
-    /// Returns when the `missing` Pods may be created, if that is after `now`. The backoff is needed because nodes may
-    /// reject each Pod at once.
+    /// Returns when the `missing` Pods may be created, if that is after `now`. Without this backoff, a node that
+    /// rejects each Pod at once would make the set create Pods without a pause.
     pub(super) fn find_end_of_backoff(&self, missing: usize, now: Timestamp) -> Option<Timestamp> {
         if missing == 0 {
             return None;

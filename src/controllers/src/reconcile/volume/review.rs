@@ -14,7 +14,7 @@ use crate::typed::{Loaded, kind};
 use crate::view::{LoadError, View};
 
 /// The maximum number of objects that are visited among a claim and its direct and indirect owners. If there are more,
-/// the claim is assumed to be deleted soon.
+/// the claim is treated as if it were about to be deleted.
 const OWNERS_MAX: usize = 32;
 const RETAINED: &str = "The restored state of the control plane would delete this volume, but the deletion may have been \
     undone since. So the volume now has the policy Retain. To confirm the deletion, set the policy Delete again";
@@ -26,6 +26,8 @@ pub(super) fn is_due(view: &View<'_>, volume: &StoredObject, record: &Record) ->
 }
 
 /// Marks a volume as reviewed, and gives it the policy `Retain` if the restored state would delete it.
+///
+/// The mark is an annotation with the *epoch*, a number that changes with each restore and is 0 before the first.
 pub(super) fn review_volume(view: &View<'_>, mut volume: Loaded<kind::PersistentVolume>) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
 
