@@ -65,8 +65,12 @@ fn is_api_service(key: &Key) -> bool {
     (parts.group, parts.resource) == API_SERVICES
 }
 
-/// Whether an object is cached. That holds for the kinds that controllers act on, the APIServices that the control
-/// plane maintains for definitions, and any object that has owners or finalizers or is being deleted.
+/// Whether an object is cached.
+///
+/// That holds for the kinds that controllers act on, and for any object that has owners or finalizers or is being
+/// deleted. It also holds for the APIServices that the control plane maintains for definitions, the EndpointSlices that
+/// it maintains for the Pods of Services, and the ClusterRoles that are aggregated or have a label other than that of
+/// the default roles.
 #[must_use]
 pub fn is_cached(object: &Object) -> bool {
     let is_gathered = is_followed(&object.key) && aggregation::is_cached(&object.labels, &object.facts);
@@ -144,7 +148,8 @@ fn work_without_pods_of_node(cluster: &Cluster, change: &Change, deleted_uid: Op
             into.insert((Controller::Garbage, change.key.clone()));
         }
         if after.deletion.is_some() && change.before.as_ref().is_none_or(|before| before.deletion.is_none()) {
-            // Other dependents of its owners that are being deleted are checked again.
+            // This object has begun to be deleted. Queue again the dependents of the same owners whose own deletion
+            // waits for garbage collection.
             for owner in after.owners.iter() {
                 into.extend(cluster.tallies.finalizing(&owner.uid).into_iter().map(|key| (Controller::Garbage, key)));
             }
@@ -184,7 +189,8 @@ fn work_without_pods_of_node(cluster: &Cluster, change: &Change, deleted_uid: Op
     wake_waiting_owners(cluster, change, into);
 }
 
-/// Queues a key for a controller. The key is `None` if its name cannot be in a key, or there is nothing to queue.
+/// Queues a key for a controller. Callers pass `None` if they have nothing to queue, or if an object's name does not
+/// make a valid key.
 fn queue_key(controller: Controller, key: Option<Key>, into: &mut BTreeSet<Work>) {
     if let Some(key) = key {
         into.insert((controller, key));
@@ -213,7 +219,8 @@ fn queue_load_balancers(cluster: &Cluster, into: &mut BTreeSet<Work>) {
 }
 
 /// Whether a change concerns a Service of the type `LoadBalancer`, a node that carries the traffic of such Services, or
-/// a Pod with host ports.
+/// a Pod with host ports. A change of such a Pod does not count if the Pod keeps its node and neither ends nor begins
+/// to be deleted.
 fn affects_load_balancers(change: &Change) -> bool {
     let is_affected = |object: &Arc<Object>| match &object.facts {
         Facts::Service(service) => service.balancer.is_some(),
@@ -238,10 +245,12 @@ fn affects_the_same(change: &Change) -> bool {
         && (old.node.is_empty() || old.node == new.node)
 }
 
-/// Adds the work after a change of a kind that is not cached. Changed Endpoints are corrected, or mirrored into
-/// EndpointSlices, by their Service's controller. Owners such as ReplicaSets are queued for a ServiceAccount or a
-/// RuntimeClass, because their Pods may have been refused without it. A changed ConfigMap `kube-root-ca.crt` is
-/// repaired.
+/// Adds the work after a change of a kind that controllers read but do not cache as a whole.
+///
+/// Changed Endpoints are corrected, or mirrored into EndpointSlices, by their Service's controller. Owners such as
+/// ReplicaSets are queued for a ServiceAccount or a RuntimeClass, because their Pods may have been refused without it.
+/// A changed ConfigMap `kube-root-ca.crt` is repaired. The Endpoints of `default/kubernetes` also affect the Services
+/// of type `LoadBalancer`, and a CSIDriver affects the attachment of volumes to nodes.
 pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let parts = key.parts();
     match (parts.group, parts.resource) {
@@ -260,7 +269,8 @@ pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>)
     }
 }
 
-/// Queues all DaemonSets when a node comes or goes, or may begin or cease to match their rules.
+/// Queues all DaemonSets when a node comes or goes, or when its labels or taints change, which decide whether a
+/// DaemonSet has a Pod there.
 fn affected_by_node_rules(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let mut nodes = change.versions().filter_map(|object| Some((&object.labels, &object.node()?.taints)));
     let (Some(one), other) = (nodes.next(), nodes.next()) else { return };
@@ -442,7 +452,8 @@ fn owners_changed(change: &Change) -> bool {
     }
 }
 
-/// Queues an owner that waits for its dependents, when a dependent was deleted or has changed its reference.
+/// Queues an owner that is being deleted and may wait for its dependents, when a dependent was deleted or has changed
+/// its owner reference.
 fn wake_waiting_owners(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let Some(before) = &change.before else { return };
     let after = change.after.as_ref().map_or(&[][..], |after| &after.owners);
@@ -488,8 +499,8 @@ fn queue_own_controller(cluster: &Cluster, object: &Object, into: &mut BTreeSet<
     into.insert((controller, object.key.clone()));
 }
 
-/// Queues the work for the Pods on a node, because its state affects them, their owners, and the Services that send
-/// them traffic.
+/// Queues the work for the Pods on a node, because the node's state affects the Pods, their owners, and the Services
+/// that send them traffic.
 fn affected_by_node(cluster: &Cluster, node: &str, into: &mut BTreeSet<Work>) {
     for pod in cluster.on_node(node) {
         affected_by_pod(cluster, pod, into);
@@ -559,7 +570,7 @@ fn affected_by_pod(cluster: &Cluster, pod: &Object, into: &mut BTreeSet<Work>) {
     }
 }
 
-/// Queues the object's owner, and also the Deployment for a Pod of a `ReplicaSet`.
+/// Queues the owner that controls the object. For a Pod of a `ReplicaSet`, it also queues that set's Deployment.
 fn queue_owners(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>) {
     let Some(owner) = object.controller() else {
         let parts = object.key.parts();

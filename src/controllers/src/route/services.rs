@@ -9,7 +9,7 @@ use crate::reconcile::slices;
 use crate::view::work::Controller;
 
 pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
-    // Queue the Service that the slice's labels name, because that Service may not be the slice's owner.
+    // Queue the Service that the EndpointSlice's labels name, because that Service may not be the slice's owner.
     if let Some(slice) = &change.after
         && let Some(name) = slices::find_service(slice)
         && let Some(service) = cluster.key("", "services", slice.namespace(), name)

@@ -57,7 +57,8 @@ pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
     let parts = change.key.parts();
     match (parts.group, parts.resource) {
         ("", "persistentvolumeclaims") => affected_by_claim(cluster, change, into),
-        // Queue all volumes, because some of them may have been directories on the deleted node.
+        // Queue all volumes, because a volume of the built-in provisioner is a directory on one node, which may be the
+        // deleted one.
         ("", "nodes") if is_gone => {
             let volumes = cluster.resource("", "persistentvolumes", "");
             into.extend(volumes.map(|volume| (Controller::Volume, volume.key.clone())));
@@ -68,13 +69,14 @@ pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
     }
 }
 
-/// Queues the controller of VolumeAttachments for each of `nodes` whose kubelet leaves attaching volumes to it.
+/// Queues the controller of VolumeAttachments for those of `nodes` that have the annotation `MANAGED`. With it, a
+/// kubelet says that the control plane has to attach and detach the node's volumes.
 pub(super) fn queue_attachments<'a>(nodes: impl Iterator<Item = &'a Arc<Object>>, into: &mut BTreeSet<Work>) {
     let managed = nodes.filter(|node| node.annotation(MANAGED).is_some());
     into.extend(managed.map(|node| (Controller::Attachment, node.key.clone())));
 }
 
-/// Queues the nodes of the Pods that use a claim.
+/// Queues the controller of VolumeAttachments for the nodes of the Pods that use a claim.
 fn attach_claim(cluster: &Cluster, claim: &Key, into: &mut BTreeSet<Work>) {
     let parts = claim.parts();
     let users = cluster.resource("", "pods", parts.namespace).filter(|pod| pod.uses_claim(parts.name));

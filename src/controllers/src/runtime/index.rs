@@ -24,7 +24,8 @@ use crate::route::{is_cached, is_followed, is_ignored, is_plain, work_of, work_o
 use crate::runtime::runner::{Memory, Runner, Shared};
 use crate::view::work::{Controller, Work};
 
-/// A new leader first handles the changes that are no older than this, and about `RECENT_MAX` of them at most.
+/// Before its resync, a new leader queues the work of the changes that are no older than this, which the previous
+/// leader may not have finished. About `RECENT_MAX` such changes are kept at most.
 pub(super) const RECENT: Duration = Duration::from_secs(3);
 const RECENT_MAX: usize = 256;
 
@@ -65,9 +66,10 @@ impl ClusterRunner for Index {
         Ok(vec![KeyPrefix::cluster(cluster)?])
     }
 
-    /// Whether a change wakes an idle cluster. The Endpoints of the API server do not, because they are rewritten in
-    /// all clusters when a replica is lost, and cause no work in a cluster without nodes. Nor do Leases, which are
-    /// renewed all the time.
+    /// Whether a change wakes an idle cluster. Records that no controller reads do not. Nor do the Endpoints and
+    /// EndpointSlices of the Service `default/kubernetes`: they are rewritten in all clusters when a replica of the
+    /// control plane is lost, and cause no work in a cluster without nodes. Nor do Leases, which are renewed all the
+    /// time.
     fn is_woken_by(key: &Key) -> bool {
         !is_ignored(key) && !is_address_of_api(key) && key.parts().group != "coordination.k8s.io"
     }
@@ -111,7 +113,7 @@ impl ClusterRunner for Index {
     }
 
     async fn lead(&mut self, leader: LeaderId, changes: &mut Changes) -> Result<(), RunnerError> {
-        // Drop the counts that controllers keep between reconciles, because they may include the effect of a
+        // Drop the tallies, which are counts that controllers keep between reconciles. They may include the effect of a
         // transaction whose outcome is unknown.
         self.cache.cluster.tallies.clear();
         Box::pin(Runner::new(self, leader).run(changes)).await
@@ -132,7 +134,8 @@ impl ClusterRunner for Index {
     }
 }
 
-/// Whether `key` names the Endpoints of the API or one of their slices, whose names may end in a port.
+/// Whether `key` names the Endpoints of the Service `default/kubernetes` or one of its EndpointSlices, whose names may
+/// end in a port.
 fn is_address_of_api(key: &Key) -> bool {
     let parts = key.parts();
     let (namespace, name) = well_known::API_SERVICE;
@@ -163,7 +166,7 @@ impl Cache {
         kinds.into_iter().any(|(group, resource)| self.cluster.resource(group, resource, "").next().is_some())
     }
 
-    /// Caches a record, or removes its key if the object is not to be cached. Returns the change, if controllers care.
+    /// Caches a record, or removes its key if the object is not to be cached. Returns the change, if it can cause work.
     fn put(&mut self, key: &Key, record: &Record, shared: &Shared) -> Option<Change> {
         if is_plain(key, &record.value) {
             let change = self.cluster.remove(key);

@@ -3,6 +3,8 @@
 //! *turn*. Other reconciles go on meanwhile.
 //!
 //! A *plan* is the transaction that one reconcile has decided on, and *work* is a controller with a key to reconcile.
+//! An object is *large* if it exceeds 8 KiB, with some extra bytes counted for each field. `plan/pace.rs` decides that,
+//! and the length of the pause.
 
 use std::collections::{HashMap, VecDeque};
 

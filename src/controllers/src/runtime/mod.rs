@@ -1,9 +1,10 @@
 //! Runs the controllers. Every replica keeps an *index* (a cache of the objects) of each cluster that is not idle. The
 //! leader has a *runner* for each index: a loop that reconciles the cluster's objects. Each reconcile returns a *plan*,
-//! which the runner writes as one transaction.
+//! which the runner writes as one transaction. A cluster is *idle* if it is small, has not changed lately, and has no
+//! objects that need a reconcile as time passes.
 //!
-//! All writes go through `propose_local`, which fails once the leadership has ended: a runner that has not noticed the
-//! end yet can do no harm.
+//! A runner writes plans with `Replica::propose_local` and Events with `Replica::propose_background`. Both fail once
+//! the leadership has ended, so a runner that has not noticed the end yet can do no harm.
 //!
 //! - `index.rs` keeps the cache of one cluster current, on every replica.
 //! - `runner.rs` is the leader's loop for one cluster: watch, reconcile, write.
@@ -82,8 +83,8 @@ pub struct Controllers {
 }
 
 impl Controllers {
-    /// Creates the controllers of `replica`, and registers the services for [`HeartbeatsRequest`], [`UsageRequest`] and
-    /// [`EventsRequest`].
+    /// Creates the controllers of `replica`, and registers the leader's services for [`HeartbeatsRequest`],
+    /// [`UsageRequest`], `CopyRequest` and [`EventsRequest`].
     #[must_use]
     pub fn new(replica: Replica, memory: Arc<ClusterMemory>) -> Self {
         let controllers = Self {
@@ -131,14 +132,14 @@ impl Controllers {
         Self { reviewers: Arc::new(reviewers), ..self }
     }
 
-    /// Keeps what `root_ca` returns in the ConfigMap `kube-root-ca.crt` of every namespace.
+    /// Keeps the CA certificates that `root_ca` returns in the ConfigMap `kube-root-ca.crt` of every namespace.
     #[must_use]
     pub fn publishing_ca(self, root_ca: impl Fn() -> Option<Arc<str>> + Send + Sync + 'static) -> Self {
         Self { root_ca: Arc::new(root_ca), ..self }
     }
 
-    /// Keeps the data of a deleted PersistentVolumeClaim for as long as the claim can be restored from the cluster's
-    /// history.
+    /// Keeps the data of a deleted PersistentVolumeClaim for `history_window`, the time for which the claim can be
+    /// restored from the cluster's history of changes.
     #[must_use]
     pub fn keeping_data_for(self, history_window: Duration) -> Self {
         Self { history_window: Some(history_window), ..self }
@@ -172,8 +173,8 @@ impl Controllers {
         Arc::clone(&self.heartbeats)
     }
 
-    /// Runs all controllers of `cluster` now, without waiting for grace periods, until nothing is left to do or the
-    /// deadline has passed.
+    /// Runs all controllers of `cluster` now, without waiting for grace periods, until nothing is left to do or
+    /// `RUN_DEADLINE` has passed.
     ///
     /// # Errors
     /// The cluster's controllers do not run here.
@@ -248,7 +249,7 @@ impl Controllers {
             deadline = if answer.is_ok() { COPY_DEADLINE_MIN } else { COPY_DEADLINE_MAX.min(deadline * 2) };
             match answer {
                 Ok(copy) => request = self.heartbeats.take_copy(copy),
-                // A leader of release 0.4.0 does not have the service.
+                // A failure is no cause for a warning: a leader that runs quiltd 0.4.0 does not serve this request.
                 Err(error) => tracing::debug!(%error, "cannot copy the heartbeats of nodes"),
             }
 

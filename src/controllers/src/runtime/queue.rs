@@ -20,7 +20,7 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// After a slow reconcile, the work *rests*: it is not repeated for this many times the duration of that reconcile.
 /// Otherwise a Service would count its thousand Pods a thousand times while they start.
 const REST: u32 = 20;
-/// Shorter rests are omitted.
+/// A rest that would be shorter than this is omitted.
 const REST_MIN: Duration = Duration::from_millis(10);
 const REST_MAX: Duration = Duration::from_secs(1);
 /// Once this many rests are remembered, the ended ones are removed.
@@ -49,7 +49,7 @@ pub(super) struct Queue {
     failures: HashMap<Work, u32>,
     /// Work that rests, and until when.
     resting: HashMap<Work, Instant>,
-    /// When the last write that could wait was made.
+    /// The time at which each work has last made a write that can wait.
     paced: HashMap<Work, Instant>,
     sequence: u64,
     /// The number of entries that have left `ready`.
@@ -74,7 +74,7 @@ impl Queue {
         }
     }
 
-    /// Queues work at the time `at`. If the same work is given several times, only the earliest counts.
+    /// Queues work at the time `at`. If the same work is given several times, only the earliest time counts.
     pub(super) fn push_at(&mut self, work: Work, at: Instant) {
         if let Some(known) = self.due.get(&work) {
             if known.0 <= at {

@@ -1,7 +1,7 @@
-//! [`Refusals`]: handles plans that are refused as a whole, because they exceed the tenant's storage budget, the memory
-//! or the disk, or are too large. Such a plan is made again with half as many new objects, down to one, so that the
-//! remaining space is used up. If a single object is refused too, a *pause* begins: the controller is told why, and
-//! creates nothing for that key until the pause has ended.
+//! [`Refusals`]: handles plans that are refused as a whole, because they are too large, or exceed the tenant's storage
+//! budget or the control plane's memory or disk. Such a plan is made again with half as many new objects, down to one,
+//! so that the remaining space is used up. If a single object is refused too, a *pause* begins: the controller is told
+//! why, and creates nothing for that key until the pause has ended.
 //!
 //! A *plan* is the transaction that one reconcile has decided on, and *work* is a controller with a key to reconcile. A
 //! plan's *admitted* objects are the new objects in it, which have passed admission.

@@ -1,5 +1,5 @@
 //! [`Resync`]: queues the *work* (a controller with a key to reconcile) of every cached object, in steps so small that
-//! new changes do not wait behind it.
+//! new changes do not wait behind it. A new leader does such a *resync*, because it does not know which work is left.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -3,7 +3,9 @@
 //!
 //! A *plan* is the writes of one reconcile, and *work* is a controller with a key to reconcile. A *turn* is a bounded
 //! run of reconciles between two reads of the watch. The *resync* queues every object once under a new leader. A
-//! *pause* is the time for which a key may create no objects after its plan was refused as a whole.
+//! *pause* is the time for which a key may create no objects after its plan was refused as a whole. A cluster is *idle*
+//! if it is small and has not changed lately. Its runner ends when nothing is left to do, and a later change starts a
+//! new one.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -59,9 +61,9 @@ const TURN_MAX: Duration = Duration::from_millis(5);
 /// The `reason` of the Events that report a tenant's exceeded storage budget. Such Events are stored although the
 /// budget is exceeded, if their transaction has no other Events.
 const BUDGET_EXCEEDED: &str = "BudgetExceeded";
-/// After a plan with Events but no writes, which reports a lasting problem, the runner of an idle cluster keeps running
-/// for this time. That is how long an Event is kept. A new runner would not know the Event, and would report the
-/// problem in a second one.
+/// A plan with Events but no writes reports a lasting problem. After such a plan, the runner of an idle cluster keeps
+/// running for this time, which is how long an Event is kept. A new runner would not know the Event, and would report
+/// the problem in a second one.
 const REPORTING: Duration = Duration::from_secs(3_600);
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 /// The previous leader has probably not seen changes that are younger than this, so a new runner queues their work at
@@ -82,8 +84,8 @@ pub(super) struct Shared {
     pub(super) history_window: Option<Duration>,
 }
 
-/// The inputs that stay the same while a key is reconciled again for the answers of webhooks: the time, and the random
-/// numbers for names and uids.
+/// What is kept when a reconcile has to wait for admission webhooks, and is repeated with their answers: the time, the
+/// random numbers for names and uids, and the answers so far.
 struct Attempt {
     context: ReconcileContext,
     reviews: AccountReviews,
@@ -147,8 +149,8 @@ pub(super) struct Runner<'a> {
     memory: &'a mut Memory,
     settings: Settings,
     queue: Queue,
-    /// Recent changes whose work the previous leader may not have finished. The `Index` owns them, and each stays there
-    /// until its work is queued, which happens before the resync.
+    /// Recent changes whose work the previous leader may not have finished. The `Index`, which keeps the cache current
+    /// on followers too, owns them. Each stays there until its work is queued, which happens before the resync.
     recent: &'a mut VecDeque<(Instant, Noted)>,
     /// The resync of all objects; `None` once every object has been queued.
     resync: Option<Resync>,
@@ -210,7 +212,8 @@ impl<'a> Runner<'a> {
     /// Runs the loop. Returns when nothing is left to do in an idle cluster.
     pub(super) async fn run(&mut self, changes: &mut Changes) -> Result<(), RunnerError> {
         // Each step of the resync needs a `Turn`: a permit for a few milliseconds of work that is not urgent, which
-        // only one cluster of a tenant holds at a time.
+        // only one cluster of a tenant holds at a time. Despite its name, it is not the turn of reconciles that the top
+        // of this file defines.
         let mut awaited_turn = None::<BoxFuture<'static, Turn>>;
         let mut turn = None;
         loop {
@@ -312,8 +315,9 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Returns the settings for a reconcile of `controller`. For the controller that deletes finished Pods, their limit
-    /// is lowered to what the tenant's storage budget allows at present.
+    /// Returns the settings for a reconcile of `controller`. For the controller that deletes finished Pods, the number
+    /// of such Pods that are kept is lowered to what the tenant's storage budget allows at present, but not below
+    /// `KEPT_MIN`.
     fn complete_settings(&self, controller: Controller) -> Settings {
         let mut settings = self.settings;
         if controller == Controller::Termination
@@ -503,8 +507,8 @@ impl<'a> Runner<'a> {
 
         // If the plan was made in a pause, do nothing more: the key is already queued for the end of that pause.
         let Some(admitted) = admitted else { return };
-        // Begin the pause no earlier than `resume_at`, before which nothing is reconciled. The condition is written by
-        // a reconcile during the pause, so the pause must not run out before then.
+        // Begin the pause no earlier than `resume_at`, before which nothing is reconciled. The condition that reports
+        // the refusal is written by a reconcile during the pause, so the pause must not run out before then.
         let pause_from = self.resume_at.max(Instant::now());
         if let Some(pause) = self.refusals.refuse(&work, admitted, why, pause_from) {
             if pause.count == 1 {

@@ -151,8 +151,8 @@ fn a_resync_keeps_up_with_a_busy_queue() {
     assert!(queue.count_ready() >= 220, "the first step with work has queued all of it");
 }
 
-/// A change of the API server's Endpoints wakes no idle cluster, but a change of the Endpoints of a user's Service
-/// does.
+/// A small cluster in which nothing happens is *idle*: it has no index until a change wakes it. A change of the API
+/// server's Endpoints does not wake it, but a change of the Endpoints of a user's Service does.
 #[test]
 fn an_idle_cluster_sleeps_through_the_loss_of_a_replica() {
     use quilt_raft::ClusterRunner;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::world::World;
 
 /// Once the controller has gathered the rules of a role, a server-side apply with `rules: []` is a conflict, and an
-/// apply without `rules` keeps them. That holds also for a role whose rules an earlier release has gathered.
+/// apply without `rules` keeps them. That holds also for a role whose rules an earlier release of quiltd has gathered.
 #[test]
 fn the_controller_owns_the_rules() {
     let group = "rbac.authorization.k8s.io";

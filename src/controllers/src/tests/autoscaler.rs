@@ -1,5 +1,5 @@
-//! Tests of HorizontalPodAutoscalers, with agents that report the usage of the Pods. A *world* is a cluster in memory
-//! with its controllers, and an *adapter* is a server of custom or external metrics.
+//! Tests of HorizontalPodAutoscalers, with nodes that report the CPU and memory usage of their Pods. A *world* is a
+//! cluster in memory with its controllers, and an *adapter* is a server of custom or external metrics.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! Tests of PersistentVolumeClaims, the volumes that they get, and the deletion of both. A *world* is a cluster in
 //! memory with its controllers. A volume of the built-in provisioner is a directory on one node, and its *cleaner* is
-//! the Pod that deletes that directory.
+//! the Pod that deletes that directory. A node's *agent* is Quilt's counterpart of the kubelet.
 
 use quilt_proto::Key;
 use quilt_values::volumes::{ATTRIBUTES_PROTECTION, SELECTED_NODE};

@@ -53,7 +53,7 @@ fn on_each(nodes: &[&str]) -> BTreeMap<String, usize> {
     nodes.iter().map(|node| ((*node).to_owned(), 1)).collect()
 }
 
-/// Binds, starts and ends Pods as scheduler and agents would.
+/// Binds, starts and ends Pods as the scheduler and the nodes would.
 fn run(world: &mut World) {
     for (key, pod) in world.all("", "pods") {
         if pod["metadata"]["deletionTimestamp"].is_string() {

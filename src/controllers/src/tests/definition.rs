@@ -118,8 +118,8 @@ fn definitions_without_a_status_are_established() {
     assert_eq!(status(&world, &key)["storedVersions"], json!(["v1"]));
 }
 
-/// A name that another definition or a built-in kind in the group uses is refused, with the reason of Kubernetes. Names
-/// in other groups do not matter.
+/// A name that another definition or a built-in kind in the group uses is refused, with the same `reason` in the
+/// condition as in Kubernetes. Names in other groups do not matter.
 #[test]
 fn names_in_use_are_refused() {
     let other = json!({"plural": "gadgets", "singular": "gadget", "shortNames": ["gd", "g"], "kind": "Gadget",
@@ -299,8 +299,8 @@ fn schemas_cost_no_memory_and_plans_stay_small() {
     assert!(world.cluster.definitions().all(|(_, definition)| definition.is_established()));
 }
 
-/// Earlier releases stored schemas without checking them. Such definitions are established, and a condition reports the
-/// errors until they are corrected.
+/// Earlier releases of quiltd stored schemas without checking them. Such definitions are established, and a condition
+/// reports the errors until they are corrected.
 #[test]
 fn schemas_that_are_not_structural_are_reported() {
     const KIND: &str = "NonStructuralSchema";

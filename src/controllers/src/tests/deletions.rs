@@ -51,7 +51,8 @@ fn nothing_is_deleted_for_a_node_that_has_returned() {
     world.settle();
     world.run_pods("n1");
 
-    // Leave the DaemonSet's Pod unbound, because of a missing node's Pods a DaemonSet deletes only the unbound ones.
+    // Leave the DaemonSet's Pod unbound, because a DaemonSet deletes its Pod for a missing node only if that Pod is not
+    // bound yet.
     works.push((Controller::DaemonSet, daemon_set(&mut world, &json!({"type": "OnDelete"}), &json!({}))));
     world.settle();
     works.push((Controller::Volume, create_left_volume(&mut world, "Delete")));

@@ -1,5 +1,5 @@
 //! Tests of StatefulSets, DaemonSets, Jobs, CronJobs and Workloads while admission refuses or undoes some of their
-//! writes.
+//! writes. A *Workload* is Quilt's own kind for replicated Pods, and its *slots* are its numbered replicas.
 
 use quilt_objects::admission::review::{Operation, Phase, Question};
 use quilt_values::status::Status;

@@ -30,7 +30,7 @@ pub(super) fn running(world: &World) -> Vec<Key> {
     pods.map(|pod| pod.key.clone()).collect()
 }
 
-/// Ends a Pod as an agent reports it.
+/// Ends a Pod with the exit code `code`, as its node would report it.
 pub(super) fn end(world: &mut World, pod: &Key, code: i64) {
     let now = world.now.rfc3339();
     world.change(pod, |pod| {

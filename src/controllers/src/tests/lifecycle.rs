@@ -149,7 +149,8 @@ fn objects_with_finalizers_do_not_block_others() {
     assert_eq!(pending(&world, &key)[1], finalizers);
 }
 
-/// Deleted Pods are removed when their grace period is over, except on nodes whose agent reports their end.
+/// Deleted Pods are removed when their grace period is over, except on nodes with the annotation `quilt.sh/pod-agent`.
+/// Such a node terminates its deleted Pods itself, and reports when they have ended.
 #[test]
 fn deleted_pods_wait_only_for_agents_that_report_their_end() {
     let mut world = World::new();
@@ -175,8 +176,8 @@ fn deleted_pods_wait_only_for_agents_that_report_their_end() {
     assert_eq!(left, [World::key("", "pods", "default", "on-n2")]);
 }
 
-/// A budget's status counts its Pods, the healthy ones, and those that may be evicted. An allowed eviction counts until
-/// its Pod is deleted or the eviction has timed out.
+/// A disruption budget's status counts its Pods, the healthy ones, and those that may be evicted. An allowed eviction
+/// counts until its Pod is deleted or the eviction has timed out.
 #[test]
 fn a_budget_counts_the_evictions_it_allows() {
     let mut world = World::new();

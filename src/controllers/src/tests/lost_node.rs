@@ -1,5 +1,6 @@
 //! Tests of the Pods on a node that sends no heartbeats, is tainted or is missing, also while admission refuses writes.
-//! The controller *marks* the Pods of a node without heartbeats by setting their condition `Ready` to false.
+//! The controller *marks* the Pods of a node without heartbeats by setting their condition `Ready` to false. A node is
+//! run either by a kubelet or by an *agent*, Quilt's own counterpart of the kubelet.
 
 use quilt_objects::admission::review::{Operation, Question};
 use quilt_proto::Key;
@@ -10,7 +11,8 @@ use serde_json::{Value, json};
 use super::{condition_of_node, deployment, ready, status};
 use crate::world::World;
 
-/// Returns a cluster with the agents `n1` and `n2`, the key of `n1`, and the key of a ready Pod there.
+/// Returns a cluster with the nodes `n1` and `n2`, both run by agents, the key of `n1`, and the key of a ready Pod
+/// there.
 fn start_cluster() -> (World, Key, Key) {
     let mut world = World::new();
     let node = world.node("n1");

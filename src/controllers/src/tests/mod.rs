@@ -109,8 +109,8 @@ fn workload(world: &mut World, replicas: i64) -> Key {
     key
 }
 
-/// Returns the index, the placement id and the Pod's name of each *slot* (replica) of a Workload. The placement id
-/// identifies the slot, and stays the same when its Pod is replaced.
+/// Returns the index, the placement id and the Pod's name of each *slot* (replica) of a Workload, Quilt's own kind for
+/// replicated Pods. The placement id identifies the slot, and stays the same when its Pod is replaced.
 fn slots(world: &World, key: &Key) -> Vec<(i64, String, String)> {
     let status = status(world, key);
     let slots = status["slots"].as_array().expect("slots").iter();

@@ -1,4 +1,5 @@
-//! Tests when a node is ready, not ready or unreachable, however long the leader has been leading.
+//! Tests when a node is ready, not ready or unreachable, however long the leader has been leading. An *agent* is
+//! Quilt's own counterpart of the kubelet.
 
 use quilt_proto::Key;
 use serde_json::{Value, json};

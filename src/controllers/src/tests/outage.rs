@@ -1,6 +1,7 @@
 //! Tests which Pods are evicted when many nodes are *silent* (send no heartbeats), or the control plane itself was
 //! down. In an *outage* all nodes are silent. A node is *emptied* when its Pods are evicted. In a *requested run*, a
-//! client has the controllers run at once, without waiting for grace periods.
+//! client has the controllers run at once, without waiting for grace periods. A node is run either by a kubelet or by
+//! an *agent*, Quilt's own counterpart of the kubelet.
 
 use serde_json::json;
 
@@ -9,8 +10,8 @@ use crate::view::Urgency;
 use crate::view::work::Controller;
 use crate::world::World;
 
-/// Returns a cluster with the agents `n0` and so on, each with a Pod of its name. `grace` is the cluster's grace
-/// period: the seconds for which Pods stay on a node after its heartbeat timeout.
+/// Returns a cluster with the nodes `n0`, `n1` and so on. Each is run by an agent, and has a Pod with the node's name.
+/// `grace` is the cluster's grace period: the seconds for which Pods stay on a node after its heartbeat timeout.
 fn cluster(nodes: usize, grace: u64) -> (World, Vec<String>) {
     let mut world = World::new();
     world.settings.placement_grace_secs = grace;
@@ -56,7 +57,7 @@ fn elect(world: &mut World) {
     world.settings = settings;
 }
 
-/// Nothing is evicted or moved while all nodes are silent, even without a grace period and in a requested run. That
+/// No Pod is evicted or replaced while all nodes are silent, even without a grace period and in a requested run. That
 /// holds although the nodes reach their heartbeat timeouts, and later return, some seconds apart.
 #[test]
 fn an_outage_evicts_nothing() {
@@ -247,7 +248,8 @@ fn the_end_of_a_toleration_waits_for_the_first_heartbeats_after_an_outage() {
     assert_eq!(evicted(&world, &names), 0);
 }
 
-/// An evicted Pod of a kubelet stays `Terminating`. A deleted Pod of an agent is removed, even during an outage.
+/// On a silent node that a kubelet runs, an evicted Pod stays `Terminating`. On a silent node that an agent runs, a
+/// deleted Pod is removed, even during an outage.
 #[test]
 fn nothing_is_forced_on_a_kubelet() {
     let (mut world, names) = cluster(2, 30);

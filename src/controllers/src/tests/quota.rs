@@ -1,5 +1,5 @@
 //! Tests that the objects which controllers create are subject to quotas, limit ranges, priority classes and Pod
-//! Security.
+//! Security. A *Workload* is Quilt's own kind for replicated Pods.
 
 use quilt_objects::admission::pod_security::Level;
 use quilt_proto::Key;

@@ -79,7 +79,7 @@ fn a_deployment_reports_a_refused_set() {
     assert_eq!(super::condition(&world, &key, "Progressing").0, "True");
 }
 
-/// The work of a plan does not depend on how many Pods are asked for.
+/// The number of writes in a plan is bounded, however many Pods are asked for.
 #[test]
 fn billions_of_pods_are_not_built() {
     let mut world = World::new();

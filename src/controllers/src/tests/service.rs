@@ -1,4 +1,4 @@
-//! Tests of the Endpoints and EndpointSlices of Services, and of the Service `default/kubernetes`.
+//! Tests of the Endpoints and EndpointSlices (*slices*) of Services, and of the Service `default/kubernetes`.
 
 use quilt_proto::Key;
 use quilt_values::field;

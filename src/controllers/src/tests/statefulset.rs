@@ -32,7 +32,7 @@ fn images(world: &World) -> Vec<String> {
     world.all("", "pods").iter().map(|(_, pod)| image(pod)).collect()
 }
 
-/// Lets controllers, scheduler and agent work until nothing changes.
+/// Lets the controllers, the scheduler and the node `n1` work for enough rounds to complete a rollout.
 fn roll_out(world: &mut World) {
     for _ in 0..30 {
         world.settle();
@@ -352,7 +352,7 @@ fn check_step(world: &World, key: &Key, before: &[(Key, Value)], at: &str) {
     for (key, pod) in before {
         let runs = pod["spec"]["nodeName"].is_string() && pod["status"]["phase"] == "Running";
         let is_there = after.iter().any(|(after, _)| after == key);
-        // A deleted Pod whose grace period is over counts as ended, because this node's agent leaves the removal of
+        // A deleted Pod whose grace period is over counts as ended, because the node in this test leaves the removal of
         // such a Pod to the control plane.
         let ended =
             pod["metadata"]["deletionTimestamp"].as_str().is_some_and(|end| end <= world.now.rfc3339().as_str());

@@ -102,7 +102,8 @@ fn pods_without_tolerations_are_evicted() {
     assert!(staying(&world).is_empty());
 }
 
-/// A Workload creates the replacement of a Pod on a tainted node before that Pod is deleted.
+/// A Workload (Quilt's own kind for replicated Pods) creates the replacement of a Pod on a tainted node before that Pod
+/// is deleted.
 #[test]
 fn slots_leave_a_tainted_node() {
     let mut world = World::new();

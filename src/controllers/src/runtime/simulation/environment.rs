@@ -1,4 +1,5 @@
-//! [`Environment`]: the simulated writers besides the controllers: users, the scheduler and the agents of nodes.
+//! [`Environment`]: the simulated writers besides the controllers: users, the scheduler and the *agents* of nodes,
+//! which run Pods as a kubelet does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -69,7 +70,7 @@ pub(super) struct Process {
 pub(super) struct Environment {
     /// The containers that really run, by the uid of their Pod.
     pub(super) processes: BTreeMap<String, Process>,
-    /// The quota of Pods.
+    /// The number of Pods that the ResourceQuota allows.
     pub(super) pods_max: usize,
     pub(super) surge: usize,
     /// The replicas in the specs of the Deployment `web` and the StatefulSet `db`.
@@ -227,7 +228,7 @@ impl Environment {
         }
     }
 
-    /// Makes one write of the scheduler or of an agent.
+    /// Makes at most one write of the scheduler or of an agent.
     pub(super) fn work(&mut self, state: &mut World, random: &mut Random) {
         let living = self.living_nodes();
         let is_ready = |node: &str| state.cluster.node(node).and_then(|node| node.node()).map(|node| node.ready);
@@ -277,7 +278,8 @@ fn drain(state: &mut World, node: &str, drains: bool) {
     });
 }
 
-/// Binds a Pod to a random node that is ready and not cordoned, or to the only node that the Pod can run on.
+/// Binds a Pod to a random node that is ready and not cordoned, or to the only node that the Pod can run on. A random
+/// node is one of `DRAINED_NODES` for the Pods of `guarded`, and one of the others for all other Pods.
 fn bind(state: &mut World, pod: &Object, random: &mut Random) {
     let only_node = pod.pod().and_then(|facts| facts.only_node.as_deref());
     let takes = |node: &&Arc<Object>| match only_node {

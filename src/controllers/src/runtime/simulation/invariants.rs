@@ -1,8 +1,12 @@
-//! The rules of the simulation of the controllers. [`Invariants`] have to hold after every transaction, and [`at_rest`]
-//! checks the state at the end.
+//! The checks of a simulation that runs all controllers under random faults. [`Invariants`] have to hold after every
+//! transaction, and [`at_rest`] checks the state after all faults have ended.
 //!
 //! The simulated cluster has the Deployment `web`, the Deployment `guarded` with a disruption budget, the StatefulSet
-//! `db`, the DaemonSet `log`, the Job `sum`, a CronJob, and a quota of Pods.
+//! `db`, the DaemonSet `log`, the Job `sum`, a CronJob that forbids concurrent Jobs, and a ResourceQuota that limits
+//! the number of Pods. The Pods of `web`, `guarded`, `db`, `log` and `sum` have that name in their label `app`.
+//!
+//! In each check, `state` has the stored objects. `environment` simulates the users and the nodes: it knows what the
+//! users have asked for, and has a *process* for each Pod whose containers really run, whatever the Pod's object says.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -29,7 +33,7 @@ pub(super) fn require(holds: bool, rule: &'static str, detail: impl FnOnce() -> 
     if holds { Ok(()) } else { Err(Violation { rule, detail: detail() }) }
 }
 
-/// Returns the Pods of an application that have not ended and are not being deleted.
+/// Returns the Pods with the label `app: name` that have not ended and are not being deleted.
 fn active<'a>(state: &'a World, name: &'a str) -> impl Iterator<Item = &'a Arc<Object>> {
     pods(state).filter(move |pod| app(pod) == name && pod.is_active_pod())
 }
@@ -48,17 +52,20 @@ fn object(state: &World, resource: &str, name: &str) -> Value {
 
 #[derive(Default)]
 pub(super) struct Invariants {
-    /// The most Pods that the Deployment `web` may have: its replicas plus its `maxSurge`. After it is scaled down, the
-    /// old limit holds until its ReplicaSets together have shrunk to the new limit.
+    /// The most Pods that the Deployment `web` may have: its replicas plus its `maxSurge`. After `web` is scaled down,
+    /// the old limit holds until its ReplicaSets together neither have nor want more Pods than the new limit.
     web_pods_max: usize,
-    /// The uids of all Pods that the Job has ever had.
+    /// The uids of all Pods that the Job `sum` has ever had.
     job_pods: BTreeSet<String>,
-    /// The uids of all Jobs that the CronJob has ever had, by their name, which stands for a scheduled time.
+    /// The uid of each Job that the CronJob has ever had, by the Job's key. A Job's name contains its scheduled time,
+    /// so a second uid for one key means that two Jobs were created for one time.
     cron_jobs: BTreeMap<Key, String>,
-    /// The most Pods with a disruption budget that were ever ready.
+    /// The most Pods of `guarded` that have ever run at the same time. Until that number has reached `MIN_AVAILABLE`,
+    /// the check of the disruption budget requires only that number.
     guarded_ready: usize,
-    /// The uids of the Pods that have been on a node that was not ready. Such a node may never report that they have
-    /// stopped, so their grace period is not checked.
+    /// The uids of the Pods that have been on a node that was not ready. Such a node may never report that its Pods
+    /// have stopped, so these Pods are exempt from the rule that a running Pod is deleted only with its whole grace
+    /// period.
     unreachable_pods: BTreeSet<String>,
     /// Whether a webhook may refuse the deletion of Pods that a ReplicaSet no longer wants. As in Kubernetes, such Pods
     /// do not count against `maxSurge`.
@@ -66,7 +73,7 @@ pub(super) struct Invariants {
 }
 
 impl Invariants {
-    /// Checks the state after the transaction with these revisions.
+    /// Checks the state after one transaction. `revisions` are the positions of its writes in `state.history`.
     pub(super) fn check(
         &mut self,
         state: &World,
@@ -157,8 +164,8 @@ impl Invariants {
         require(unfinished <= 1, "Jobs that must not be concurrent are not", || format!("{unfinished} Jobs"))
     }
 
-    /// Checks the disruption budget. It counts the Pods whose containers really run, because during an outage their
-    /// conditions may say otherwise.
+    /// Checks that `guarded` has as many Pods as its disruption budget requires. The check counts the Pods whose
+    /// containers really run, because during an outage of the control plane their condition `Ready` may be false.
     fn budget(&mut self, state: &World, environment: &Environment) -> Result<(), Violation> {
         let ready = active(state, "guarded").filter(|pod| environment.processes.contains_key(pod.uid.as_str())).count();
         self.guarded_ready = self.guarded_ready.max(ready);
@@ -184,7 +191,7 @@ fn has_completed_index(pod: &Object, status: &Value) -> bool {
         && status["completedIndexes"].as_str().is_some_and(|ranges| ranges.split(',').any(has_index))
 }
 
-/// Counts the Pods of a Deployment without those that their ReplicaSets try to delete.
+/// Counts the Pods of a Deployment without the surplus that each of its ReplicaSets has beyond `spec.replicas`.
 fn count_wanted_pods(state: &World, name: &str) -> usize {
     let mut wanted = 0;
     for (_, set) in state.all("apps", "replicasets") {
@@ -196,8 +203,8 @@ fn count_wanted_pods(state: &World, name: &str) -> usize {
     wanted
 }
 
-/// Checks that at most one process runs for each ordinal of the StatefulSet. It counts the containers that really run,
-/// also on nodes without heartbeats, whose Pod objects may be gone.
+/// Checks that at most one process runs for each ordinal of the StatefulSet. The check counts processes and not Pod
+/// objects, because on a node that sends no heartbeats a process keeps running after its Pod object is removed.
 fn one_pod_per_ordinal(environment: &Environment) -> Result<(), Violation> {
     let mut nodes = BTreeMap::new();
     for process in environment.processes.values().filter(|process| process.pod.parts().name.starts_with("db-")) {
@@ -228,8 +235,8 @@ fn quota(state: &World, environment: &Environment) -> Result<(), Violation> {
     require(used <= most, "a quota is kept", || format!("{used} Pods, at most {most}"))
 }
 
-/// Checks that all Pods that should exist are ready and have the newest template, there are no others, and the Job is
-/// complete.
+/// Checks that all Pods that should exist are ready and have the newest template, there are no others, and the Job
+/// `sum` is complete.
 pub(super) fn at_rest(state: &World, environment: &Environment) -> Result<(), Violation> {
     const RULE: &str = "a healed cluster comes to rest";
     for (resource, name, desired) in [

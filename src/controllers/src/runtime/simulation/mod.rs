@@ -2,11 +2,11 @@
 //! history, determined by a seed. A *plan* is the transaction that one reconcile returns, and its *compares* are its
 //! preconditions.
 //!
-//! The leader's watch lags, its transactions are committed late and in any order, it is paused, and it is replaced at
-//! any moment. What a former leader has proposed is still committed if its compares hold, although the real control
-//! plane would refuse it. Meanwhile users scale, update, drain and delete, nodes stop sending heartbeats, and the
-//! control plane has [`Outages`]. In some worlds, webhooks refuse and mutate writes. [`Invariants`] are checked after
-//! every transaction. In the end the world is *healed*: all faults end, and all desired Pods have to run.
+//! The leader's watch lags, and its transactions are committed late and in any order. The leader may be paused or
+//! replaced at any moment. What a former leader has proposed is still committed if its compares hold, although the real
+//! control plane would refuse it. Meanwhile users scale, update, drain and delete, nodes stop sending heartbeats, and
+//! the control plane has [`Outages`]. In some worlds, webhooks refuse and mutate writes. [`Invariants`] are checked
+//! after every transaction. In the end the world is *healed*: all faults end, and all desired Pods have to run.
 
 mod environment;
 mod invariants;
@@ -30,8 +30,8 @@ use crate::world::World;
 /// The number of seeds in every test run, and in a long run.
 const SEEDS: u64 = 6;
 const MANY_SEEDS: u64 = 100;
-/// The number of phases of one world under faults, and of steps in each. In each phase the leader works at another
-/// speed.
+/// The number of phases of one world under faults, and of steps in each. Each phase decides at random whether the
+/// leader is paused, and whether its watch delivers changes.
 const PHASES: u32 = 60;
 const STEPS: u32 = 50;
 /// The number of ten-second periods within which the controllers must have finished their work, once all faults have
@@ -66,7 +66,7 @@ struct Counts {
     rejected: u32,
     /// Plans of former leaders that were applied.
     late: u32,
-    /// Plans in which a ResourceQuota has refused a new object.
+    /// Plans of which admission, such as a ResourceQuota or a webhook, has refused a part.
     refused: u32,
     outages: u32,
     /// Pods that a plan has evicted from a failed node, whether or not that plan was applied.
@@ -77,7 +77,7 @@ struct Simulation<'a> {
     random: Random,
     /// The replicated state.
     state: World,
-    /// The revisions of each transaction, counted from zero.
+    /// For each transaction, the positions of its writes in `state.history`.
     log: Vec<Range<usize>>,
     leader: Leader,
     /// Proposals of former leaders.
@@ -86,7 +86,8 @@ struct Simulation<'a> {
     invariants: Invariants,
     outages: Outages,
     commit: Commit,
-    /// A node that does not exist and always sends heartbeats. The test of a planted bug uses it to hide outages.
+    /// A node that does not exist and always sends heartbeats. A test in `mutants.rs` uses it to keep the controllers
+    /// from noticing outages, which they recognize by the silence of all nodes.
     phantom: Option<&'static str>,
     /// Whether webhooks come and go until the world is healed.
     has_webhooks: bool,

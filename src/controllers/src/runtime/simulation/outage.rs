@@ -18,7 +18,8 @@ const RETURN_SECS: usize = 30;
 pub(super) struct Outages {
     /// Seconds until each node reaches the control plane again.
     cut_off: BTreeMap<String, u64>,
-    /// The seconds for which each node has been silent by its own fault, since the control plane last heard it.
+    /// The seconds for which each node has been silent because it has failed itself. The count starts again when the
+    /// control plane hears from the node.
     own_fault: BTreeMap<String, u64>,
 }
 
@@ -35,7 +36,8 @@ impl Outages {
         environment.cut_off = self.cut_off.keys().cloned().collect();
     }
 
-    /// Lets time pass while the control plane runs. The caller then sends the heartbeats of the living nodes.
+    /// Lets time pass while the control plane runs. The caller then sends the heartbeats of the nodes that have neither
+    /// failed nor been cut off.
     pub(super) fn pass(&mut self, seconds: u64, environment: &mut Environment) {
         self.cut_off.retain(|_, left| {
             *left = left.saturating_sub(seconds);

@@ -12,7 +12,8 @@ use crate::world::World;
 const RULE: &str = "every owner comes to rest or is braked";
 /// The name of the node, the namespace and the ReplicaSet of the Pods that are evicted as soon as they exist.
 const PINNED: &str = "pinned";
-/// The Pods that one leader may create in its 40 s: five at once, and one after each pause of 1, 2, 4, 8 and 16 s.
+/// The Pods that one leader may create for that ReplicaSet within `LEADER_SECS`: five at once, and one after each pause
+/// of 1, 2, 4, 8 and 16 s.
 const PODS_PER_LEADER: usize = 10;
 const LEADER_SECS: u64 = 40;
 const LEADERS: usize = 2;
