@@ -79,8 +79,10 @@ impl AddOn {
     }
 }
 
-/// Returns the objects of an add-on in the cluster, without its CRDs. An object must have the add-on's label and also a
-/// name from its manifest, because a copy that a user has made of such an object has the label too.
+/// Returns the objects of an add-on in the cluster, without its CRDs.
+///
+/// The server lists objects by the label that names their *application*, the set of objects that were applied together.
+/// A user's copy of such an object has that label too, so only objects that the add-on's manifest names are returned.
 async fn list_objects(cluster: &TenantCluster, add_on: BuiltIn) -> anyhow::Result<Vec<Resource>> {
     let path = format!("/api/k8s/resources?cluster_id={}&application={}", cluster.id, add_on.application());
     let Resources { mut resources } = cluster.session.get(&path).await?;

@@ -37,8 +37,8 @@ const DATA_DIR: &str = "/var/lib/quilt-agent";
 pub(crate) struct Agent {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Configuration file, whose keys are these flags; /etc/quiltd/agent.yaml by default. The files in agent.d beside it
-    /// override it.
+    /// Configuration file, whose keys are these flags; /etc/quiltd/agent.yaml by default. The files in agent.d beside
+    /// it override it.
     #[arg(id = quilt_host::config::FILE_FLAG, long = "config", value_name = "FILE")]
     _config: Option<PathBuf>,
     /// URL of a replica's API; several are separated by commas, or the flag is repeated.
@@ -139,8 +139,8 @@ struct ContainerFlags {
     /// What pods may not request, because the host needs it, such as `cpu=500m,memory=1Gi,ephemeral-storage=5Gi`.
     #[arg(long, value_name = "AMOUNTS", value_delimiter = ',', value_parser = reserved_amount)]
     system_reserved: Vec<(String, Quantity)>,
-    /// When the host shuts down, or with --on-shutdown stop, end all pods within this time, so that they are replaced at
-    /// once. By default they start again with the host. Keep it below the unit's `TimeoutStopSec`.
+    /// When the host shuts down, or with --on-shutdown stop, end all pods within this time, so that they are replaced
+    /// at once. By default they start again with the host. Keep it below the unit's `TimeoutStopSec`.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     shutdown_grace_period: Option<Duration>,
 }
@@ -238,7 +238,8 @@ impl Agent {
         result.map_err(agent_error)
     }
 
-    /// Finds what would keep the agent from starting, as far as that is possible while it runs.
+    /// Fails if the agent could not start with these flags. It makes only those checks that are possible while an agent
+    /// is still running on this host.
     pub(super) fn check(self) -> anyhow::Result<()> {
         let options = self.options()?;
         http::certificates(&files::read(&options.ca_file)?).context("--ca")?;

@@ -1,4 +1,8 @@
-//! Completes the command line from the configuration files of this host, and from what `quiltd login` has stored.
+//! Parses the command line, and fills in missing flags from the configuration files of this host and from the stored
+//! login.
+//!
+//! The *stored login* is what `quiltd login` has saved: the replicas' addresses, the control plane's CA certificate and
+//! an API key. A *role* is one of the two services that have configuration files, `quiltd server` and `quiltd agent`.
 
 use std::ffi::OsString;
 
@@ -69,8 +73,10 @@ fn source(matches: &ArgMatches, id: &str) -> Option<ValueSource> {
 /// Default values, each with the ID of its flag.
 type Defaults = Vec<(&'static str, Vec<String>)>;
 
-/// Returns the addresses, CA and key of the stored login as defaults. Returns none if the command names another CA or
-/// plain HTTP, so that the key only goes to a server that the login's CA vouches for.
+/// Returns the stored login as defaults for `--address`, `--ca` and `--token-file` (the file with the API key).
+///
+/// Returns no defaults if the command is no API client, or has `--join-file`. It also returns none if the command has
+/// `--ca` or an `http://` address, so that the API key only goes to a server that the login's CA vouches for.
 fn read_login(matches: &ArgMatches) -> anyhow::Result<Defaults> {
     let has = |id| source(matches, id).is_some();
     let mut addresses = matches.try_get_many::<String>("address").ok().flatten().into_iter().flatten();
@@ -102,12 +108,13 @@ pub(super) fn explain(error: &clap::Error, settings: &Settings) -> anyhow::Error
     hinted(Failure::Usage(words.join(" ")), hint)
 }
 
-/// Warnings about the environment of this process.
+/// Returns a warning for each unknown `QUILTD_*` variable in the environment of this process.
 pub(super) fn check_variables() -> Vec<String> {
     config::check_variables(&Cli::command(), std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()))
 }
 
-/// The settings of a role that is started in this environment without flags, before its files are read.
+/// Returns the settings that `role` gets from the environment variables of this process and from the defaults of its
+/// flags. Its configuration files are not read.
 pub(super) fn read_variables(role: Role) -> anyhow::Result<Settings> {
     let matches = Cli::command().ignore_errors(true).try_get_matches_from(["quiltd", role.name()])?;
     Ok(Settings::new(role, &Cli::command(), innermost(&matches)))

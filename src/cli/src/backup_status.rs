@@ -5,7 +5,7 @@ use quilt_api_types::status::Status;
 
 use super::listing::{age, now};
 
-/// Describes the time between backups, in the units that `--every` takes.
+/// Describes the time between backups, in the units that `quiltd backup schedule --every` takes.
 pub(super) fn describe_period(seconds: u64) -> String {
     match seconds {
         0 => "off".to_owned(),
@@ -15,7 +15,8 @@ pub(super) fn describe_period(seconds: u64) -> String {
     }
 }
 
-/// Returns the line about the schedule and the newest backups, followed by one for each failure that has no alarm.
+/// Returns the line about the schedule and the newest backups, followed by a line for each failed backup or upload. The
+/// failures of a replica that reports a backup alarm are left out.
 pub(super) fn line(status: &Status) -> Option<String> {
     let reports =
         status.members.iter().filter_map(|member| Some((member.id, member.about.as_ref()?.backups.as_ref()?)));

@@ -1,4 +1,5 @@
-//! `quiltd cluster`: a tenant's Quilt clusters, and the join tokens for their nodes.
+//! `quiltd cluster`: manages the clusters of a *tenant* (an account of the control plane), and the *join tokens* with
+//! which hosts join these clusters as nodes.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! The commands `delete`, `undelete` and `list --deleted`, which work alike for clusters and tenants. A deleted cluster
-//! or tenant is kept for a day, unless it is deleted with `--now`.
+//! The commands `delete`, `undelete` and `list --deleted`, which work alike for clusters and tenants.
+//!
+//! A deleted cluster or tenant is kept for a day so that it can be undeleted, unless it is deleted with `--now`.
 
 use quilt_api_types::Verbatim;
 use quilt_api_types::clusters::{self, DeletedCluster, DeletedClusters};
@@ -194,8 +195,8 @@ impl Deletion {
     }
 }
 
-/// Says how to undo the deletion of `id`, and which clusters or tenants that were deleted earlier have been dropped for
-/// good to make room for it.
+/// Says how to undo the deletion of `id`, and which clusters or tenants that were deleted earlier are no longer kept.
+/// The server drops those for good to make room for a new deletion.
 fn report_kept(kind: &str, id: &str, before: &[DeletedCluster], after: &[DeletedCluster]) {
     let find = |id: &str| after.iter().find(|kept| kept.id == id);
     if let Some(kept) = find(id) {

@@ -1,5 +1,7 @@
-//! `quiltd exec-credential`: the `exec` plugin of a kubeconfig made with `--failover`. It starts `quiltd proxy` at the
-//! address of the kubeconfig's server.
+//! `quiltd exec-credential`: the `exec` plugin of a kubeconfig made with `--failover`.
+//!
+//! The server of such a kubeconfig is a loopback address. The plugin starts `quiltd proxy` there, which forwards
+//! connections to a working replica, and stops when it has been idle for `--idle-timeout`.
 //!
 //! client-go runs no plugin for a user with a token or a certificate. So the kubeconfig passes the credential in the
 //! plugin's environment, and the plugin prints it back. The plugin sets the credential to expire before the idle proxy
@@ -28,7 +30,7 @@ use crate::discovery::{DiscoveryOptions, control_plane_name};
 use crate::proxy::probing_client;
 
 pub(crate) const API_VERSION: &str = "client.authentication.k8s.io/v1";
-/// The variable with the `status` of the ExecCredential, as JSON.
+/// The environment variable with the `status` of the ExecCredential, as JSON.
 pub(crate) const CREDENTIAL: &str = "QUILTD_EXEC_CREDENTIAL";
 /// The ports for proxies. They are below the node ports of Services and the ports that the kernel picks.
 const PORTS: std::ops::Range<u16> = 20_000..30_000;
@@ -37,8 +39,8 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Start the proxy of a kubeconfig that was made with --failover, and print its credential.
 ///
-/// kubectl, Helm and other clients run this command by themselves. The proxy listens at the server of the kubeconfig, and
-/// logs to a file in --state-dir.
+/// kubectl, Helm and other clients run this command by themselves. The proxy listens at the server of the kubeconfig,
+/// and logs to a file in --state-dir.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd exec-credential --address https://cp-1:6443\n  quiltd exec-credential --address https://cp-1:6443 -- kubectl oidc-login get-token"
@@ -61,7 +63,7 @@ pub(crate) struct ExecCredential {
 #[derive(Debug, PartialEq, Eq)]
 enum Listener {
     Nothing,
-    /// A proxy of quiltd, with the name of its control plane.
+    /// A proxy of quiltd, with the hash that identifies its control plane (see `control_plane_name`).
     Proxy(String),
     Other,
 }
@@ -160,8 +162,8 @@ impl ExecCredential {
     }
 }
 
-/// The address for the proxy of a new kubeconfig. It is the same for all kubeconfigs of a control plane, unless it is
-/// taken on this host.
+/// The address for the proxy of a new kubeconfig. It is the same for all kubeconfigs of a control plane, unless another
+/// program on this host uses that port.
 pub(crate) fn proxy_address(addresses: &[String], ca_pem: &str) -> anyhow::Result<SocketAddr> {
     let name = control_plane_name(addresses, ca_pem);
     let first = usize::from_str_radix(&name[..6], 16)? % PORTS.len();

@@ -7,7 +7,8 @@ use quilt_api_types::{Verbatim, field};
 use quilt_host::exit::{Failure, hinted};
 use serde::de::DeserializeOwned;
 
-/// An object of the Quilt API of which a cluster has a list: a node, a workload or a placement.
+/// An object of the Quilt API of which a cluster has a list: a node, a *workload* (a container that runs in several
+/// copies) or a *placement* (one of those copies).
 pub(crate) trait Listed: Clone + DeserializeOwned {
     /// The field of the response that has the list, and the last part of its path.
     const PLURAL: &'static str;
@@ -61,7 +62,7 @@ impl Listed for Placement {
 }
 
 /// Finds the object with the ID or name `word`. IDs come before names, so that no object can pose as another by taking
-/// its ID as a name. `kind` is the object's type, as commands name it.
+/// the other's ID as its name. `kind` is the object's type, as commands name it.
 pub(crate) fn object<'a, T: Listed>(
     list: &'a [Verbatim<T>],
     kind: &str,

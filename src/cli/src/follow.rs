@@ -1,10 +1,11 @@
-//! [`Follower`]: reads a document of the Quilt API each time that it may have changed.
+//! [`Follower`]: reads a *document*, the response of one GET route of the Quilt API (quiltd's own REST API), each time
+//! that it may have changed.
 //!
 //! The Quilt API has no watch. Polling it would make a replica read all Pods of the cluster each time, even while
 //! nothing changes. Kubernetes watches of the objects in the document cost a replica nothing until an object changes,
-//! so they say when to read. Their events are not evaluated: each is only a reason to read the document again. So what
-//! is shown is always what the Quilt API answers. Nothing is missed or repeated after a failover to another replica,
-//! because the next read shows the difference.
+//! so a `Follower` uses such watches to learn when to read. Their events are not evaluated: each is only a reason to
+//! read the document again. So what is shown is always what the Quilt API answers. Nothing is missed or repeated after
+//! a failover to another replica, because the next read shows the difference.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +19,10 @@ use crate::scope::{METADATA, TenantCluster};
 /// The query of a watch that sends only the changes from now on.
 const WATCH: &str = "watch=true&sendInitialEvents=false&resourceVersionMatch=NotOlderThan";
 
-/// Changes come in bursts, so each read waits for this many times as long as the previous read took. A `Follower` then
-/// keeps a replica busy for at most a fifth of the time, however large the cluster is.
+/// The pause before a read, as a multiple of the time that the previous read took.
+///
+/// Changes come in bursts, and one read after the pause covers a whole burst. A `Follower` then keeps a replica busy
+/// for at most a fifth of the time, unless the pause reaches `PAUSE_MAX`.
 const PAUSE_PER_READ: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);

@@ -84,8 +84,8 @@ impl Output {
         Ok(())
     }
 
-    /// Prints one of many documents in a format other than a table, as JSON in one line. A document that lacks the
-    /// wanted value is skipped.
+    /// Prints one document of a stream. JSON takes one line for each document. Nothing is printed for the table
+    /// formats, or if the document lacks the name or the value that `-o` asks for.
     pub(crate) fn show_next(&self, document: &Value) -> anyhow::Result<()> {
         match &self.output {
             Format::Table(_) => {}

@@ -43,8 +43,8 @@ pub(crate) struct History {
     limit: usize,
     #[command(flatten)]
     output: Output,
-    /// Ask through kubectl, as the user and in the cluster of this kubeconfig. Without a login and connection options, the
-    /// kubeconfig of kubectl is used.
+    /// Ask through kubectl, as the user and in the cluster of this kubeconfig. Without a login and connection options,
+    /// the kubeconfig of kubectl is used.
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     #[command(flatten)]

@@ -50,7 +50,8 @@ enum Command {
         #[arg(long, value_name = "IMAGE")]
         name: Option<String>,
     },
-    /// Make the image demo:1 (also named demo:2) from the programs of this host, and import it. It serves HTTP on ports 80 and 8080.
+    /// Make the image demo:1 (also named demo:2) from the programs of this host, and import it. It serves HTTP on ports
+    /// 80 and 8080.
     #[command(after_help = "Examples:\n  quiltd image demo")]
     Demo,
     /// List the images.

@@ -22,8 +22,8 @@ pub(super) const UNIT: &str = include_str!("../../quiltd/systemd/init.service");
 /// Create keys and certificates for the first replicas of a control plane.
 ///
 /// Writes a data directory for each replica, to be copied to its host as it is, and for the administrator `ca.crt`,
-/// `admin.key`, `admin.kubeconfig`, `root.key` and the systemd unit `quiltd.service`. Starts nothing and contacts no other
-/// host. A single replica and `quiltd dev` do not need this command.
+/// `admin.key`, `admin.kubeconfig`, `root.key` and the systemd unit `quiltd.service`. Starts nothing and contacts no
+/// other host. A single replica and `quiltd dev` do not need this command.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd init --initial-cluster 1=10.0.0.1:7443,2=10.0.0.2:7443,3=10.0.0.3:7443 --out cp\n  quiltd init --initial-cluster 1=cp-1:7443,2=cp-2:7443,3=cp-3:7443 --name api.example.org --out cp"
@@ -188,7 +188,8 @@ mod tests {
             assert!(named("127.0.0.1"), "{own}: {names:?}");
         }
 
-        // The shared names (those of `--name`) are also found without their file, which earlier releases did not write.
+        // The shared names (those of `--name`) are also found without the file that lists them, which earlier releases
+        // of quiltd did not write.
         let paths = ReplicaFiles::new(&dir.join("replica-2"));
         let shared = || Vec::from_iter(names::shared_in(&paths).expect("readable"));
         assert_eq!(shared(), ["api.example.org"]);

@@ -1,4 +1,5 @@
-//! [`Resource`]: prints a list of the Quilt API as a table, either once or each time that the list changes.
+//! [`Resource`]: prints a list from the Quilt API (quiltd's own REST API), such as that of the nodes, either once or
+//! each time that the list changes.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Deref;
@@ -29,7 +30,8 @@ pub(crate) trait Resource {
     /// Whether the item is among those that the user has asked for.
     fn accepts(&self, item: &Self::Item) -> bool;
 
-    /// Reads what [`Resource::row`] and [`Resource::accepts`] need to know about the list.
+    /// Fetches from the cluster any further data that [`Resource::row`] and [`Resource::accepts`] need for the items of
+    /// the list.
     async fn learn(&mut self, _cluster: &TenantCluster, _list: &[Verbatim<Self::Item>]) -> anyhow::Result<()> {
         Ok(())
     }

@@ -1,4 +1,6 @@
 //! `quiltd node`: lists, watches, cordons, drains and deletes the nodes of a tenant's cluster.
+//!
+//! A *placement* is one replica of a workload on a node. For a Kubernetes workload it is a Pod.
 
 use std::time::Duration;
 
@@ -147,8 +149,8 @@ async fn act(
     Ok(())
 }
 
-/// Marks the nodes unschedulable, as `kubectl cordon` does. The Kubernetes Node is found by its UID, which is the
-/// node's ID, since its name may differ.
+/// Marks the nodes unschedulable, as `kubectl cordon` does. The Kubernetes Node is found by its UID, which equals the
+/// node's ID in the Quilt API. The node's name may differ between the two APIs.
 async fn cordon(cluster: &TenantCluster, nodes: &[Verbatim<nodes::Node>]) -> anyhow::Result<()> {
     let all = cluster.metadata("api/v1/nodes").await?;
     for node in nodes {

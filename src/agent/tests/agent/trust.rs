@@ -12,8 +12,10 @@ async fn wait_for_reported_ca(plane: &FakeControlPlane, pem: &str) {
     plane.until("the agent has the CA", |state| (state.reported_ca == wanted).then_some(())).await;
 }
 
-/// An agent downloads the new CA file by itself, and still has it after a restart: the control plane can then read logs
-/// with a certificate of the new CA. A CA file that verifies none of the replicas changes nothing.
+/// An agent downloads the new CA file by itself, and still has it after a restart: the control plane can then read
+/// container logs from the agent with a client certificate of the new CA.
+///
+/// If a new CA file verifies none of the replicas, the agent keeps trusting the CAs that it had.
 #[tokio::test]
 async fn an_agent_follows_a_change_of_the_ca() {
     let plane = FakeControlPlane::start(2).await;

@@ -1,4 +1,5 @@
-//! Tests that the agent does not treat a Pod that it cannot read as a Pod that is gone.
+//! Tests that the agent does not treat a Pod as gone when it cannot parse the Pod's spec, or cannot read its own record
+//! of the Pod on disk.
 
 use quilt_agent::{AgentError, AgentOptions, OnShutdown};
 use serde_json::json;

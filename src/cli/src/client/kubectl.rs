@@ -9,7 +9,8 @@ use serde::de::DeserializeOwned;
 
 pub(crate) struct Kubectl {
     kubeconfig: Option<PathBuf>,
-    /// The path in the URL of the cluster, which kubectl leaves out of a raw request.
+    /// The path of the server URL in the kubeconfig, such as `/clusters/ID`. `kubectl get --raw` ignores that path, so
+    /// each request has to repeat it.
     prefix: String,
 }
 

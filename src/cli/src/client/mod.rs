@@ -1,4 +1,7 @@
 //! [`Connection`]: the flags that all client commands share, and single requests to a replica.
+//!
+//! There are two kinds of API key. An *admin key* is for operators of the control plane. A *tenant* is an account that
+//! owns clusters, and its key is for the routes of those clusters. The *Quilt API* is quiltd's own REST API.
 
 pub(crate) mod kubectl;
 pub(crate) mod run;
@@ -118,8 +121,10 @@ impl Connection {
         files::write_chunks(to, chunks)
     }
 
-    /// Returns the key to send with a request for `path`. Routes of tenants get the tenant's key if there is one, since
-    /// an admin key grants no access to them.
+    /// Returns the key to send with a request for `path`.
+    ///
+    /// That is the key in `--token-file`. But if that key is an admin key or is absent, a tenant's route gets the key
+    /// in `--tenant-key-file`, if there is one.
     pub(crate) fn key(&self, path: &str) -> anyhow::Result<Option<String>> {
         let read = |file: Option<&PathBuf>, flag: &'static str| -> anyhow::Result<Option<String>> {
             let key = file.map(|path| files::read(path)).transpose().context(flag);
@@ -229,8 +234,8 @@ mod tests {
         assert!(tls_address("http://127.0.0.1:8080").is_err());
     }
 
-    /// With an admin key and a tenant's key, as `. DIR/env` of `quiltd dev` sets them, each route gets the key that it
-    /// needs. If `--token-file` has a tenant's key, that key is used for all routes.
+    /// With an admin key and a tenant's key, as the environment file of `quiltd dev` sets them, each route gets the key
+    /// that it needs. If `--token-file` has a tenant's key, that key is used for all routes.
     #[test]
     fn each_route_gets_its_key() {
         let directory = std::env::temp_dir().join(format!("quiltd-keys-{}", uuid::Uuid::new_v4()));

@@ -72,7 +72,7 @@ impl Config {
     }
 }
 
-/// Parses the settings as the command line of their role.
+/// Parses the settings as the command line of the service that they are for, `quiltd server` or `quiltd agent`.
 pub(super) fn parse(settings: &Settings) -> anyhow::Result<Cli> {
     let flags = settings.all.iter().filter(|it| it.source != Source::Default).flat_map(Setting::arguments);
     let words = ["quiltd", settings.role.name()].map(str::to_owned).into_iter().chain(flags);

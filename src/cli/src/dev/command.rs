@@ -65,8 +65,8 @@ pub(crate) struct Dev {
 impl Dev {
     pub(crate) fn run(self, directives: &str) -> anyhow::Result<()> {
         signals::handle_sighup()?;
-        // Silence the agent's crate. The clean-up runs its code in this process, and its log does not belong in this
-        // terminal.
+        // Silence the agent's crate. This process calls that crate to remove leftover containers, and the crate's log
+        // does not belong in this terminal.
         log::start_without(directives, &["quilt_agent"])?;
 
         if self.clean_up {

@@ -21,7 +21,8 @@ use crate::dev::ports::{self, ReservedPorts};
 use crate::dev::runtime::Runtime;
 use crate::kubeconfig::text::{self, Credential};
 
-/// Marks a directory that `quiltd dev` has created, and is locked while one runs in it.
+/// The name of the file that marks a directory as created by `quiltd dev`. The file is locked while a `quiltd dev` runs
+/// in that directory.
 const MARKER: &str = ".quiltd-dev";
 
 pub(crate) struct ReplicaLayout {
@@ -205,7 +206,7 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Writes the CA that the replicas have now into the files for clients.
+    /// Writes the CA certificate that the replicas have now into `ca.crt` and the kubeconfig, which clients use.
     pub(crate) fn follow_ca(&self) -> anyhow::Result<()> {
         let former = files::read(&self.ca)?;
         let current = current_ca(&self.replicas)?;
@@ -251,7 +252,8 @@ fn current_ca(replicas: &[ReplicaLayout]) -> anyhow::Result<String> {
     Ok(newest.1)
 }
 
-/// The default context `quilt`, which uses the first replica, and a context for each replica.
+/// Returns the contexts of the kubeconfig, each with its server URL: the default context `quilt`, which uses the first
+/// replica, and a context for each replica.
 fn contexts(replicas: &[ReplicaLayout]) -> Vec<(String, String)> {
     let default = replicas.first().map(|replica| ("quilt".to_owned(), replica.api.clone()));
     let each = replicas.iter().map(|replica| (format!("replica-{}", replica.id), replica.api.clone()));

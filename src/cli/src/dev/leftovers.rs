@@ -1,4 +1,5 @@
-//! Removes the containers and the network of a development control plane: at its end, or later if it was killed.
+//! Removes the containers and the network of a *run*, which is one execution of `quiltd dev`. That happens at the end
+//! of the run, or later if the run was killed.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -16,7 +17,8 @@ use crate::dev::network::{Network, NetworkOwner};
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Removes the containers and the network of one run. Images and the data of claims stay in the agents' directories.
+/// Removes the containers and the network of one run. Images and the data of PersistentVolumeClaims stay in the agents'
+/// directories.
 pub(crate) async fn remove(network: &Network) -> anyhow::Result<()> {
     let NetworkOwner { dir, agents, .. } = &network.owner;
     let removed = remove_containers((1..=*agents).map(|n| agent_dir(dir, n))).await;
@@ -68,8 +70,10 @@ pub(crate) async fn remove_containers(data_dirs: impl Iterator<Item = PathBuf>) 
     join_all(removals).await.into_iter().collect()
 }
 
-/// Kills the agent that uses `data_dir`. The agent is found by its command line, because it may still be stopping its
-/// Pods after the run has ended, or may have been started by hand from `dev.json`.
+/// Kills the agent that uses `data_dir`.
+///
+/// The agent is found by its command line, because it may still be stopping its Pods after the run has ended, or may
+/// have been started by hand, with the command line that the run lists in its file `dev.json`.
 fn kill_agent(data_dir: &Path) {
     let data_dir_flag = format!("--data-dir={}", data_dir.display());
     let Ok(processes) = procfs::process::all_processes() else { return };

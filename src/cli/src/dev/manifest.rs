@@ -19,7 +19,7 @@ pub(crate) struct Manifest {
     admin_token: String,
     tenant: &'static str,
     api_key: String,
-    /// Address of the web UI; always null, since there is none yet.
+    /// Always null. The field is meant for the address of a web UI, and `quiltd dev` starts none.
     ui: Option<String>,
     runtime: &'static str,
 }

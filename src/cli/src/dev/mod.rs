@@ -1,5 +1,8 @@
 //! `quiltd dev`: creates certificates and keys, starts replicas and agents as child processes, keeps `dev.json` up to
-//! date, and stops everything at the end. It uses only commands and routes that are open to any user.
+//! date, and stops everything at the end.
+//!
+//! It drives the replicas and agents only through their public commands and routes. `dev.json` is a file that tells
+//! other programs the addresses, processes and keys of this control plane.
 
 pub(crate) mod command;
 mod layout;
@@ -55,7 +58,7 @@ pub(crate) struct Options {
 /// Far more than replicas need to become ready, even on a busy host.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// How often the replicas' CA is compared with the CA in the files for clients.
+/// How often the replicas' CA is compared with the CA in `ca.crt`, the file that clients use.
 const CA_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until it is stopped by a signal.
@@ -147,7 +150,7 @@ async fn serve(
     result
 }
 
-/// Keeps the CA in the files for clients current.
+/// Updates `ca.crt` and the kubeconfig whenever the replicas change their CA. Never returns.
 async fn follow_ca(layout: &Layout) {
     let mut last_error = String::new();
     loop {
@@ -248,12 +251,12 @@ fn check_running(layout: &Layout, supervisor: &mut Supervisor) -> anyhow::Result
         .hint(format!("see its log: {}", log.display()))
 }
 
-/// Creates a join token. Every agent without an identity uses it once.
+/// Creates the token with which the agents join the cluster. Each agent that is not registered yet uses it once.
 async fn join_token(client: &reqwest::Client, layout: &Layout, agents: u16) -> anyhow::Result<String> {
     let api = &layout.replicas.first().context("there is a first replica")?.api;
-    // Use a new token of the tenant, so that no request counts against the rate limit of the tenant's key, which the
-    // user will use. This request also waits until the new control plane has enabled its features (its first *feature
-    // level*).
+    // Authenticate with a new token of the tenant `default`, so that no request counts against the rate limit of that
+    // tenant's API key, which the user will use. This request also waits until the new control plane has enabled its
+    // features (its first *feature level*).
     let issue = client.post(format!("{api}/api/admin/tenants/default/tokens"));
     let tenant: Token = create_token(issue.header("x-quilt-admin-key", &layout.keys.admin_token)).await?;
 

@@ -6,8 +6,9 @@
 //!                  └─ quiltdev0-2 ── eth0 10.241.0.2   node-2
 //! ```
 //!
-//! The number of a network decides its subnet and all names. Its directory is locked while its `quiltd dev` runs.
-//! Agents share the machine's mount namespace, so that a restarted agent sees the mounts that its containerd has made.
+//! Each `quiltd dev` on this machine has its own network, with a number (0 in the diagram) that decides the subnet and
+//! all names. The network's directory in `/run/quiltd-dev` is locked while that `quiltd dev` runs. Agents share the
+//! machine's mount namespace, so that a restarted agent sees the mounts that its containerd has made.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -28,8 +29,8 @@ use serde_json::Value;
 
 use crate::dev::layout::{Directory, agent_name};
 
-/// The directory with a subdirectory for each network. It is locked while a network is chosen, or abandoned ones are
-/// removed.
+/// The directory with a subdirectory for each network. It is locked while the number for a new network is chosen, and
+/// while the networks of a killed `quiltd dev` are removed.
 const NETWORKS: &str = "/run/quiltd-dev";
 const OWNER_FILE: &str = "owner.json";
 const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
@@ -85,7 +86,8 @@ impl Network {
         Ok(Self { number, subnet, owner, _lock: lock })
     }
 
-    /// Returns the networks whose `quiltd dev` was killed, and a lock that keeps other starts waiting.
+    /// Returns the networks whose `quiltd dev` was killed, and a lock that keeps any other `quiltd dev` from creating
+    /// or removing networks meanwhile.
     pub(crate) fn abandoned() -> anyhow::Result<Option<(Vec<Self>, File)>> {
         let all = match File::open(NETWORKS) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

@@ -1,6 +1,9 @@
 //! Makes servers on this machine's loopback addresses answer at the same addresses in an agent's network namespace: the
-//! replicas, a resolver such as 127.0.0.53, an HTTP proxy, a registry. So the replicas stay on loopback, and
-//! `/etc/resolv.conf` and the proxy variables work unchanged. No firewall is in the way of a relay.
+//! replicas, a resolver such as 127.0.0.53, an HTTP proxy, a registry.
+//!
+//! For each such server, `quiltd dev` runs a *relay*, which listens inside the namespace and forwards to the real
+//! server. So the replicas stay on loopback, and `/etc/resolv.conf` and the proxy variables work unchanged. Relayed
+//! traffic only uses loopback interfaces, so the host's firewall does not block it.
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -65,8 +65,8 @@ impl Runtime {
             }),
         };
 
-        // A directory that changes from containers to another runtime is cleaned up: after a reboot, its agents'
-        // directories still say that they have containers.
+        // If the last run in this directory used containers and this run does not, remove the agents' containers. Even
+        // after a reboot, the agents' data directories still have the records of those containers.
         if before == Some(RuntimeChoice::Cri) && runtime.network().is_none() {
             leftovers::remove_containers((1..=options.agents).map(|n| agent_dir(&dir.path, n))).await?;
         }

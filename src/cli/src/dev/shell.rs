@@ -1,5 +1,8 @@
 //! For users of `quiltd dev` at a shell: the file `DIR/env` to source, `DIR/bin` with the programs, and a message with
-//! commands to try, which are those of `docs/start/one-machine.md`.
+//! commands to try.
+//!
+//! `DIR` is the directory in which `quiltd dev` keeps all its data. The commands are those of
+//! `docs/start/one-machine.md`.
 
 use std::fmt::Write;
 use std::os::unix::fs::symlink;
@@ -68,7 +71,8 @@ fn environment(layout: &Layout, bin: &Path) -> String {
     }
     let _infallible = writeln!(text, "export PATH={}:$PATH", quoted(&bin.display().to_string()));
 
-    // Exempt the nodes' addresses from the HTTP proxy, which cannot reach them. Load balancers have these addresses.
+    // Exempt the nodes' addresses from the HTTP proxy, which cannot reach them. Services of type LoadBalancer are
+    // reached at these addresses.
     if layout.has_containers() && !relay::proxies().is_empty() {
         let nodes: Vec<String> = layout.agents.iter().map(|agent| agent.address.to_string()).collect();
         let _infallible = writeln!(text, "export no_proxy=\"{},${{no_proxy:-${{NO_PROXY:-}}}}\"", nodes.join(","));

@@ -93,7 +93,8 @@ impl Child {
         Self { name, program, arguments, environment, process: None }
     }
 
-    /// Program and arguments, as `dev.json` shows them.
+    /// Returns the program and its arguments, for `dev.json`, the file that describes this control plane to other
+    /// programs.
     pub(crate) fn argv(&self) -> Vec<String> {
         std::iter::once(self.program.display().to_string()).chain(self.arguments.iter().cloned()).collect()
     }
@@ -118,7 +119,8 @@ impl Child {
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // In its own process group, so that Ctrl-C goes to dev only, which stops the children in order.
+            // Give the child its own process group, so that Ctrl-C goes only to `quiltd dev`, which stops the children
+            // in order.
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", self.name))?;
@@ -200,7 +202,7 @@ impl Supervisor {
         }
     }
 
-    /// Reports a child that has exited, and restarts it with `--restart`. Returns whether its pid has changed.
+    /// Reports a child that has exited, and restarts it if `--restart` was given. Returns whether its pid has changed.
     fn check(&mut self, n: usize) -> bool {
         let restart = self.restart;
         let Some(child) = self.children.get_mut(n) else { return false };

@@ -1,5 +1,5 @@
-//! Runs quiltd under the name `kube-apiserver`, for envtest: translates the flags of kube-apiserver into the options of
-//! an API server without controllers.
+//! Runs quiltd under the name `kube-apiserver`, for envtest (the test harness of controller-runtime): translates the
+//! flags of kube-apiserver into the options of an API server without controllers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! Runs quiltd under the name `etcd`, for envtest. It only answers the health check that envtest waits for, since
-//! quiltd as kube-apiserver needs no etcd.
+//! Runs quiltd under the name `etcd`, for envtest (the test harness of controller-runtime). It only answers the health
+//! check that envtest waits for, since quiltd as kube-apiserver needs no etcd.
 
 use anyhow::Context;
 use axum::routing::get;

@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use quilt_host::exit::Failure;
 
-/// The flags that have not been taken yet: each name without its dashes, and its value.
+/// The flags of a command line: each name without its dashes, and its value. The `take` methods remove the flag that
+/// they read, so those that remain in the end are the unsupported ones.
 #[derive(Debug)]
 pub(super) struct Flags(Vec<(String, String)>);
 

@@ -43,7 +43,8 @@ fn validity(text: &str) -> Result<Duration, String> {
     if VALID_SECS.contains(&time.as_secs()) { Ok(time) } else { Err("must be from 10m to 8760h".to_owned()) }
 }
 
-/// Parses the address of the proxy. The replicas' certificates are valid for only two loopback addresses.
+/// Parses the address of the proxy. Clients verify a replica's certificate against this address, and the only loopback
+/// addresses in those certificates are 127.0.0.1 and `::1`.
 fn loopback(text: &str) -> Result<SocketAddr, String> {
     let is_valid = |at: &SocketAddr| at.port() != 0 && ["127.0.0.1", "::1"].contains(&at.ip().to_string().as_str());
     text.parse()
@@ -212,8 +213,8 @@ impl Kubeconfig {
         find::cluster(&self.connection.get("/api/clusters")?, word).map(Some)
     }
 
-    /// Requests a certificate for a new key and approves the request, which stays there as a record for an hour. The
-    /// private key does not leave this process.
+    /// Requests a certificate for a new key and approves the request, which stays in the cluster as a record for an
+    /// hour. The private key does not leave this process.
     fn certificate(&self, cluster: &str, user: &str) -> anyhow::Result<PemPair> {
         let key = rcgen::KeyPair::generate()?;
         let request = quilt_kube_api::client_signing_request(user, &self.groups, &key)?;
@@ -245,7 +246,7 @@ impl Kubeconfig {
     }
 }
 
-/// The field `exec` of a user that runs this command line.
+/// Returns the field `exec` for a user of a kubeconfig, which makes clients run `command` to get their credential.
 fn exec(command: &[String]) -> Value {
     json!({
         "apiVersion": exec_credential::API_VERSION, "interactiveMode": "IfAvailable",

@@ -1,4 +1,7 @@
 //! `quiltd login`: connects `quiltd` and kubectl on this machine to a control plane.
+//!
+//! A *login* is the stored addresses, CA certificate and API key of a control plane. A *login token* is a single-use
+//! secret that comes with the addresses, and is exchanged for an *admin key*, the API key of an operator.
 
 mod merge;
 mod stored;

@@ -1,5 +1,5 @@
-//! [`StoredLogin`]: the addresses, CA and key that `quiltd login` stores, so that commands reach a control plane
-//! without flags. Each login has a name, its *context*.
+//! [`StoredLogin`]: the addresses, CA certificate and API key that `quiltd login` stores, so that commands reach a
+//! control plane without flags. Each login has a name, its *context*.
 //!
 //! ```text
 //! ~/.config/quiltd/current             the name of the context in use

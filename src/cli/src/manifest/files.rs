@@ -68,8 +68,8 @@ impl Manifest {
             objects.extend(found.into_iter().map(|document| document.parsed.value));
         }
 
-        // The server parses the joined text, and `--prune` would delete an object that the joining has lost. So check
-        // that the joined text has every object.
+        // The server parses the joined text, and `quiltd apply --prune` deletes objects that are not in it, including
+        // any that the joining has lost. So check that the joined text has every object.
         let read = manifest::read(&joined.text)?;
         let is_same = read.iter().map(|document| &document.parsed.value).eq(&objects);
         anyhow::ensure!(is_same, "these files cannot be read as one text: pass them one by one");
@@ -89,13 +89,13 @@ impl Manifest {
         self.text.push_str(text);
     }
 
-    /// The file and its line for a line of the text.
+    /// Returns `FILE:LINE` for a line of the joined text.
     fn place(&self, line: usize) -> String {
         let part = self.parts.iter().rev().find(|part| part.begins <= line).or_else(|| self.parts.first());
         part.map_or_else(String::new, |part| format!("{}:{}", part.file, line.saturating_sub(part.begins) + 1))
     }
 
-    /// Replaces `line N, column M` in a message about the text by the file with its line and column.
+    /// Replaces `line N, column M` in a message about the joined text by the file with its line and column.
     pub(super) fn located(&self, message: &str) -> String {
         let mut located = String::with_capacity(message.len());
         let mut rest = message;
@@ -134,7 +134,7 @@ fn number(text: &str) -> Option<(usize, &str)> {
     Some((text[..end].parse().ok()?, &text[end..]))
 }
 
-/// The error of a file, with its place if it has one.
+/// Returns the error with the name of its file, and for a syntax error also with the line and column.
 fn located(file: &str, error: &ManifestError) -> anyhow::Error {
     match error {
         ManifestError::Syntax { line, column, problem } => anyhow::anyhow!("{file}:{line}:{column}: {problem}"),

@@ -1,4 +1,7 @@
-//! `quiltd apply`, `diff` and `export`: the Kubernetes objects of an application as files.
+//! `quiltd apply`, `diff` and `export`: apply Kubernetes objects from files, compare them with the cluster, and print
+//! them.
+//!
+//! The commands work on an *application*, a named set of objects that are applied together.
 
 mod export;
 mod files;
@@ -156,8 +159,8 @@ impl Diff {
     }
 }
 
-/// Returns the objects that apply would change. As in kubectl, an update that only changes the owners of fields does
-/// not count.
+/// Returns the objects that apply would change. As in kubectl, an update that only changes the field managers
+/// (`managedFields`) does not count.
 fn differences(response: &manifests::Differences) -> Vec<&Difference> {
     let is_shortened = response.warnings.iter().any(|warning| warning.code == DIFF_SHORTENED);
     let differs = |change: &&Difference| match change.action {
@@ -198,7 +201,7 @@ fn report_issues(manifest: &Manifest, response: &manifests::Differences) -> anyh
     })
 }
 
-/// An error or a warning with its place.
+/// Returns the text of an error or a warning, with its file, line and field path.
 fn problem(manifest: &Manifest, Issue { message, field_path, .. }: &Issue) -> String {
     let message = manifest.located(message);
     if message.contains(field_path) { message } else { format!("{message} ({field_path})") }

@@ -37,7 +37,8 @@ impl Audit {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let AuditVerb::Check { files } = self.verb;
 
-        // The hidden file beside a log notes where the chain ends. The newest such note counts.
+        // A log may have a hidden file beside it that records where the hash chain ends. If several logs have one, use
+        // that of the newest log.
         let mut end = None;
         for path in &files {
             let noted =

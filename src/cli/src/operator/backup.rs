@@ -1,5 +1,7 @@
-//! [`Backup`]: a backup in a file or a bucket, and what a replica needs from it besides the data. The *root key* is the
-//! control plane's key that encrypts backups and sensitive data.
+//! [`Backup`]: a backup of the control plane in a file or an S3 bucket. `Contents` has the keys, names and replica IDs
+//! in it that a restore needs.
+//!
+//! The *root key* is the control plane's key that encrypts backups and sensitive data.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -47,7 +49,8 @@ impl Drop for PlainCopy {
 
 /// What a restore needs to know of the control plane in a backup.
 pub(super) struct Contents {
-    /// Whether the backup has anything by which the root key could be verified.
+    /// Whether the root key was verified. It is false if the backup has neither the key's fingerprint nor an encrypted
+    /// CA key to test it with.
     pub(super) is_key_checked: bool,
     pub(super) authorities: Option<Authorities>,
     pub(super) admin_key_sha256: Option<String>,
@@ -76,7 +79,7 @@ fn choose_newest(place: &Path, all: &[StoredBackup]) -> anyhow::Result<PathBuf> 
 }
 
 impl Backup {
-    /// Opens a backup, or the newest one in a directory or under a prefix.
+    /// Opens a backup, or the newest one in a directory or under a prefix of a bucket.
     pub(super) fn find(place: &Path, store: &Store) -> anyhow::Result<Self> {
         let bucket = store.open(place)?;
         let path = match &bucket {

@@ -1,4 +1,5 @@
-//! [`BackupCluster`]: reads one cluster from a backup, for `quiltd restore --from`.
+//! [`BackupCluster`]: reads the objects of one cluster from a backup of the whole control plane, for `quiltd restore
+//! --from`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -64,7 +65,8 @@ impl BackupCluster<'_> {
         KeyFile::parse(Path::new(path), &exported.root_key)
     }
 
-    /// Reads a scheduled backup through the first replica that can. `name` is as in [`BackupQuery`].
+    /// Reads the cluster from a backup that the replicas have taken themselves, through the first replica that can read
+    /// it. `name` is the backup's path or URL, or the last part of that.
     pub(crate) async fn read_scheduled(&self, name: &str) -> anyhow::Result<Export> {
         let mut each = Selection::all(self.connection).find().await?;
         each.timeout = each.timeout.saturating_add(READ_TIME);

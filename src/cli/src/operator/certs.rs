@@ -19,8 +19,8 @@ use crate::confirm::Confirm;
 use crate::format::Output;
 use crate::listing::{cell, timestamp};
 
-/// The time until a new CA shows in the status: replicas look for new CAs every 10 s, and report their certificates as
-/// often.
+/// The time until a new CA shows in the status: replicas look for new CAs every 10 s, and report their certificates
+/// every 10 s.
 const FIRST_CHANGE: Duration = Duration::from_secs(21);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -48,8 +48,8 @@ enum CertsVerb {
     },
     /// Make all replicas renew their certificates within seconds. Open connections continue.
     ///
-    /// With --replace-cas the CAs are replaced too, which also happens by itself, years before they expire. Clients that
-    /// only trust the earlier CA are served until it expires. Give them the new ca.crt before that.
+    /// With --replace-cas the CAs are replaced too, which also happens by itself, years before they expire. Clients
+    /// that only trust the earlier CA are served until it expires. Give them the new ca.crt before that.
     #[command(
         after_help = "Examples:\n  quiltd operator certs rotate --ca ca.crt --token-file admin.key\n  quiltd operator certs rotate --replace-cas --ca ca.crt --token-file admin.key"
     )]
@@ -129,8 +129,8 @@ impl Connection {
             let (outdated, total) = reported::outdated(&status);
             let done = total - outdated.len();
 
-            // Report success only after `FIRST_CHANGE`. Until then no certificate may look outdated simply because no
-            // replica has changed to the new CAs yet.
+            // Report success only after `FIRST_CHANGE`. Before that, `outdated` can be empty merely because the status
+            // does not show the new CAs yet.
             if started.elapsed() > FIRST_CHANGE && outdated.is_empty() {
                 output::line(
                     "all replicas use the new CAs; agents take them by themselves; give other clients the new ca.crt \

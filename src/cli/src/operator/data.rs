@@ -55,8 +55,8 @@ impl Data {
 
 fn check(data_dir: &Path) -> anyhow::Result<()> {
     identity(data_dir)?;
-    // Lock the directory, and so refuse a running replica. It is still writing, so its log would look complete but
-    // shorter than it is.
+    // Lock the directory, and so refuse a running replica. A running replica is still writing, so the check would miss
+    // the end of its Raft log without noticing.
     let _reserved = Home::reserve(data_dir).map_err(|error| match error {
         HomeError::InUse(_) => hinted(
             Failure::Refused(format!("directory '{}' is in use by a running replica", data_dir.display())),

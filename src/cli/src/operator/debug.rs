@@ -20,14 +20,14 @@ use crate::client::{block_on, duration};
 use crate::format::Output;
 
 const METRICS: &str = "/api/admin/metrics";
-/// The files that are fetched from each replica before the interval, each with its route.
+/// The files that are fetched from each replica at the start, each with its route.
 const FIRST: &[(&str, &str)] = &[
     ("status.json", STATUS),
     ("config.txt", "/api/admin/debug/config"),
     ("log-level.json", log_level::PATH),
     ("metrics-1.txt", METRICS),
 ];
-/// The files that are fetched after the interval.
+/// The files that are fetched after the wait of `--interval`.
 const SECOND: &[(&str, &str)] = &[("metrics-2.txt", METRICS), ("log.jsonl", "/api/admin/debug/log")];
 
 /// Save the status, metrics, configuration and recent log of every replica that answers. Needs no leader.

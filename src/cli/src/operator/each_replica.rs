@@ -36,7 +36,7 @@ pub(super) struct EachReplica {
     pub(super) timeout: Duration,
     /// The URLs of the replicas that answer, by ID.
     pub(super) found: BTreeMap<u64, String>,
-    /// The reason for each replica that does not answer, by ID.
+    /// The replicas that do not answer, by ID, each with the reason.
     pub(super) missing: BTreeMap<u64, String>,
 }
 
@@ -107,7 +107,7 @@ impl EachReplica {
         urls.collect()
     }
 
-    /// Notes which replicas answer at `urls`, and returns the errors of the other URLs.
+    /// Adds the replicas that answer at `urls` to `found`, and returns the errors of the other URLs.
     async fn identify(&mut self, urls: &BTreeSet<String>) -> BTreeMap<String, String> {
         let answers = join_all(urls.iter().map(|url| self.send(url, Request::get(STATUS)))).await;
         let mut errors = BTreeMap::new();

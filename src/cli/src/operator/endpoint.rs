@@ -1,5 +1,5 @@
-//! `quiltd operator endpoint`: manages the names that are in the certificates of all replicas, and the *floating
-//! address* (VIP), an IP address that one ready replica at a time holds.
+//! `quiltd operator endpoint`: manages the *shared names*, which are in the certificates of all replicas, and the
+//! *floating address* (VIP), an IP address that one ready replica at a time holds.
 
 use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
@@ -166,8 +166,8 @@ impl Endpoint {
         let name = &body.name;
         let shared = self.request(&Method::POST, &format!("{PATH}/names"), body)?;
 
-        // Warn of certificates that the operator has installed. If the status cannot be read, skip the warning rather
-        // than fail, because the name is already stored.
+        // Warn of serving certificates that the operator has installed, because replicas cannot add the name to those.
+        // If the status cannot be read, skip the warning rather than fail, because the name is already stored.
         for (id, certificate) in self.connection.status().iter().flat_map(|status| reported::reported(status)) {
             if certificate.name == "serving" && certificate.renewed_from.is_none() {
                 output::note(&format!("warning: you installed the certificate of replica {id}: add {name} yourself"));

@@ -112,7 +112,8 @@ impl Keys {
             KeysVerb::Create { name, role, ttl, output } => {
                 let new = NewAdminKey { name, role: Some(role), ttl_secs: ttl.map(|ttl| ttl.as_secs()) };
                 let created: Verbatim<CreatedAdminKey> = connection.request(&Method::POST, KEYS, &new)?;
-                // The expiry is printed, because it is earlier than asked for if the key in use expires earlier.
+                // The expiry is printed, because it may be earlier than `--ttl` asks for: a new key does not outlive
+                // the key that creates it.
                 if let Some(end) = created.expires_at.and_then(timestamp) {
                     output::note(&format!("the key expires at {end}"));
                 }
@@ -193,8 +194,11 @@ fn export_root_key(connection: &Connection, file: &Path) -> anyhow::Result<()> {
     connection.execute(&Method::POST, &format!("{ROOT_KEY}/saved"), &SavedRootKey { fingerprint })
 }
 
-/// Adds to `ring` the keys of an earlier export in `file`, since a restored control plane may lack some. Refuses a file
-/// with any other content.
+/// Adds the keys of an earlier export in `file` to `ring`, which holds the current root key and those that it has
+/// replaced.
+///
+/// A control plane that was restored from a backup may lack some of the exported keys. A file that is neither empty nor
+/// an export of this control plane is refused.
 fn add_saved_keys(ring: RootKey, file: &Path) -> anyhow::Result<RootKey> {
     if file.metadata().ok().is_none_or(|found| found.is_file() && found.len() == 0) {
         return Ok(ring);

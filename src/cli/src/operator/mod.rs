@@ -24,8 +24,8 @@ use clap::Subcommand;
 pub(super) use self::backup_cluster::BackupCluster;
 pub(super) use self::snapshot::{DataSource, Snapshot};
 
-/// Manage replicas, their certificates and the limits of users, back up and restore, check data, and recover from the loss
-/// of a majority.
+/// Manage replicas, their certificates and the limits of users, back up and restore, check data, and recover from the
+/// loss of a majority.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator snapshot save backup.quilt --ca ca.crt --token-file admin.key\n  quiltd operator recover collect > cp-1.json\n  quiltd operator data check"

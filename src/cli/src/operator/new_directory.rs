@@ -45,7 +45,7 @@ pub(super) struct Addresses {
 }
 
 impl Addresses {
-    /// The peer address of a single replica.
+    /// Returns the address at which other replicas reach this one, from the flags or else from this host's address.
     pub(super) fn peer(&self) -> String {
         self.peer_advertise.clone().unwrap_or_else(|| machine::peer_address(self.peer_listen.unwrap_or(PEER_LISTEN)))
     }
@@ -84,7 +84,8 @@ impl Addresses {
     }
 }
 
-/// Refuses a directory that has the data or the keys of a replica. Other files, such as the backup, may be there.
+/// Refuses a directory that has the data or the keys of a replica. Other files may be there, such as the backup, or a
+/// `root.key` with the same root key (the control plane's encryption key) as `key`.
 pub(super) fn require_free(data_dir: &Path, key: &KeyFile) -> anyhow::Result<()> {
     let has_other_key = || {
         let path = ReplicaFiles::new(data_dir).root_key();
@@ -105,7 +106,8 @@ pub(super) fn require_free(data_dir: &Path, key: &KeyFile) -> anyhow::Result<()>
     Owner::read(data_dir, false).map(drop)
 }
 
-/// Returns the CAs and the digest of the admin key, which a new replica needs. Fails if the backup lacks either.
+/// Returns the CAs and the digest of the admin key (the operator's API key), which a new replica needs. Fails if the
+/// backup lacks either.
 pub(super) fn require_keys<'a>(backup: &Backup, contents: &'a Contents) -> anyhow::Result<(&'a Authorities, &'a str)> {
     let lacks = if contents.authorities.is_none() { "the keys of the CAs" } else { "an admin key" };
     let error =

@@ -150,7 +150,8 @@ impl Raft {
         }
     }
 
-    /// Prints the alarms and the effect of replica `id` losing its vote, asks for confirmation, and then calls `act`.
+    /// Prints the control plane's alarms and the effect of replica `id` losing its vote, asks for confirmation, and
+    /// then calls `act`.
     fn confirm_and(
         &self,
         id: u64,

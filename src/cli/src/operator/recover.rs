@@ -144,7 +144,7 @@ fn collect(data_dir: &std::path::Path) -> anyhow::Result<Findings> {
 }
 
 /// Chooses the survivor with the most complete log as Raft elects a leader: by the term of the last entry, then by its
-/// index.
+/// index. Only survivors of the newest epoch are considered.
 fn plan(found: &[Findings]) -> anyhow::Result<Plan> {
     let best = found.iter().max_by_key(|one| (one.epoch, one.last_term, one.last_index));
     let best = best.context("no output of collect was given")?;

@@ -1,4 +1,5 @@
-//! `quiltd backup restore`: makes a replica's data directory from a backup, either in an empty directory or in place.
+//! `quiltd backup restore`: makes a replica's data directory from a backup, either in an empty directory or *in place*,
+//! which replaces the data of an existing replica and keeps its keys.
 //!
 //! The restored control plane begins a new *epoch*: a new Raft group, which replicas of the old one cannot join. The
 //! *root key* is the control plane's encryption key for Secrets, private keys and backups.
@@ -33,12 +34,13 @@ use crate::server::member;
 
 /// Restore a control plane from a backup. This starts a new epoch: replicas from before the restore are refused.
 ///
-/// With --root-key, an empty directory on any host becomes a single replica, with certificates and server.env. Start it,
-/// and let the others join by token. The CA, the admin key, kubeconfigs and agents stay valid. Stop all old replicas first.
+/// With --root-key, an empty directory on any host becomes a single replica, with certificates and server.env. Start
+/// it, and let the others join by token. The CA, the admin key, kubeconfigs and agents stay valid. Stop all old
+/// replicas first.
 ///
-/// With --initial-cluster, replicas are restored in place, with the keys in their directories. Restore each one from the
-/// same backup with the same --initial-cluster; the first restore prints the epoch for --epoch of the others. Existing
-/// data is moved aside, not deleted. Asks for confirmation.
+/// With --initial-cluster, replicas are restored in place, with the keys in their directories. Restore each one from
+/// the same backup with the same --initial-cluster; the first restore prints the epoch for --epoch of the others.
+/// Existing data is moved aside, not deleted. Asks for confirmation.
 ///
 /// Join tokens in the backup become invalid: they may have been used since.
 #[derive(Debug, clap::Args)]
@@ -112,7 +114,7 @@ impl TargetReplica {
         Ok(id)
     }
 
-    /// The ID of the replica in an empty directory.
+    /// Chooses the ID for a replica that is restored into an empty directory.
     fn new_id(&self, contents: &Contents) -> anyhow::Result<ReplicaId> {
         match (self.id, self.initial_cluster.as_slice()) {
             (Some(id), _) => Ok(ReplicaId(id)),
@@ -314,7 +316,8 @@ impl Restore {
                 "next: start this replica with quiltd setup server, and let the others join: quiltd setup token server",
             );
         }
-        // Only the first restore lists the other replicas. It is the one without `--epoch`.
+        // Each replica is restored by a command of its own. Only the first of these commands, the one without
+        // `--epoch`, lists the other replicas.
         for (id, address) in plan.voters.iter().filter(|(id, _)| **id != plan.id && self.epoch.is_none()) {
             output::note(&format!(
                 "also restore replica {id} at {address} from this file, with --epoch {}",

@@ -28,8 +28,8 @@ use crate::format::Output;
 
 /// Schedule, take, list, verify and restore backups.
 ///
-/// Every replica takes a backup each hour by itself. A backup and the root key are all that a restore needs: keep both off
-/// the hosts, apart from each other.
+/// Every replica takes a backup each hour by itself. A backup and the root key are all that a restore needs: keep both
+/// off the hosts, apart from each other.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator snapshot list\n  quiltd operator snapshot save backup.quilt --ca ca.crt --token-file admin.key\n  quiltd operator snapshot verify backup.quilt --root-key root.key\n  quiltd operator snapshot restore backup.quilt --root-key root.key"
@@ -116,7 +116,8 @@ enum SnapshotVerb {
         file: PathBuf,
         #[command(flatten)]
         store: Store,
-        /// File with the root key, or - for standard input. Without it, only the checksum of an encrypted backup is checked.
+        /// File with the root key, or - for standard input. Without it, only the checksum of an encrypted backup is
+        /// checked.
         #[arg(long, value_name = "FILE")]
         root_key: Option<PathBuf>,
     },

@@ -1,4 +1,4 @@
-//! The fixtures of these tests:
+//! The fixtures for the tests of the node agent, which runs against a fake control plane:
 //!
 //! - `control_plane`: [`FakeControlPlane`], on which a test places Pods and waits for the agent's reports.
 //! - `state`: the data that the control plane holds and records.

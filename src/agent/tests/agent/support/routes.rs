@@ -1,7 +1,7 @@
 //! The responses of the fake control plane to the agent's requests.
 //!
-//! Every function that answers returns an `Option`. `None` means that the connection is closed without a response.
-//! `version` is notified of every change of the state, which wakes long polls and tests that wait.
+//! Every function that answers returns an `Option`. `None` means that the connection is closed without a response. The
+//! watch channel `version` is notified of every change of the state. That wakes long polls and tests that wait.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -202,7 +202,7 @@ async fn read_objects(
     state: &Mutex<State>,
     version: &watch::Sender<u64>,
 ) -> Option<Response<Full<Bytes>>> {
-    // Like the control plane of release 0.4.0, the fake ignores the size limit that follows the ids in the query.
+    // Like the control plane of quiltd 0.4.0, the fake ignores the size limit that follows the ids in the query.
     let query = query.and_then(|query| query.split("&max_bytes=").next());
     if let Some(query) = query {
         state.lock().expect("lock").object_queries.push(query.to_owned());
@@ -276,8 +276,8 @@ fn network(state: &State) -> Value {
     json!({"pod_cidr": "10.42.0.0/16", "service_cidr": "10.96.0.0/12", "pods": pods})
 }
 
-/// Answers with the body that `read` returns, once its ETag differs from `etag`. Answers with 304 if it does not change
-/// within the wait that the query asks for.
+/// Answers with the body that `read` returns, once its ETag differs from `etag`. Answers with 304 if the body does not
+/// change within the wait that the query asks for.
 async fn long_poll(
     read: fn(&State) -> Value,
     query: Option<&str>,

@@ -38,7 +38,7 @@ pub(crate) struct State {
     pub(crate) withheld: Option<String>,
     /// Identifies the key that signs service account tokens.
     pub(crate) token_key: String,
-    /// Whether the control plane has only the routes of release 0.3.0.
+    /// Whether the control plane has only the routes of quiltd 0.3.0, which lacks `revisions` and `objects`.
     pub(crate) is_outdated: bool,
     /// How often an agent has requested service account tokens.
     pub(crate) token_requests: usize,
@@ -46,7 +46,8 @@ pub(crate) struct State {
     pub(crate) ca: Option<String>,
     /// The digest of the CA file that the last heartbeat has reported.
     pub(crate) reported_ca: String,
-    /// The value of the header that lists the replicas. With `None`, the header is not sent.
+    /// The value of the header that lists the replicas in the response to a health probe. With `None`, the header is
+    /// not sent.
     pub(crate) replicas: Option<String>,
     /// How many health probes (`/readyz`) were answered.
     pub(crate) probes: usize,

@@ -1,5 +1,10 @@
-//! [`Session`]: sends requests to the replicas at `--address` and to those learned from them. It fails over to another
-//! replica where that is safe, and waits when the user's rate limit is used up.
+//! [`Session`]: sends requests to the replicas at `--address` and to other replicas that those report.
+//!
+//! It fails over to another replica where that is safe, and waits when the user's rate limit is used up.
+//!
+//! An *admin key* is the API key of an operator. A *tenant* is an account that owns clusters. The tenants' routes of
+//! the *Quilt API*, quiltd's own REST API, need a credential of the tenant, so a session uses an admin key to obtain a
+//! temporary *token* of the tenant.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -24,7 +29,7 @@ use quilt_host::{http, output};
 /// The bounds of the exponential backoff while no replica responds.
 const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
-/// The longest that a request waits until the limits of its user allow it again.
+/// The longest that a request waits until the user's rate limit allows it again.
 const LIMITED_MAX: Duration = Duration::from_secs(120);
 /// How long a tenant's token for reads is valid. A token for writes gets the longest lifetime that is allowed, because
 /// credentials that are created with a token expire with that token.
@@ -66,9 +71,11 @@ pub(crate) struct Session {
     tenant_token: RefCell<Option<(String, Instant)>>,
 }
 
-/// Whether a request must carry the admin key itself, and not a temporary tenant token that was obtained with it. This
-/// holds for join tokens, which are revoked together with the credential that created them, and for changes of
-/// workloads, whose author the cluster's history has to name.
+/// Whether a request must carry the admin key itself, and not a temporary tenant token that was obtained with it.
+///
+/// This holds for the routes of join tokens (with which nodes join a cluster), because these tokens are revoked
+/// together with the credential that created them. It also holds for changes of workloads, whose author the cluster's
+/// history has to name.
 fn needs_own_key(method: &Method, path: &str) -> bool {
     if !is_quilt_route(path) {
         return false;
@@ -186,8 +193,8 @@ impl Session {
         }
     }
 
-    /// Sends one request to the first replica that can serve it, and once more when the limits of this user allow it
-    /// again. A response with an error status is an error.
+    /// Sends one request to the first replica that can serve it, and again after a wait if the user's rate limit has
+    /// refused it. A response with an error status is an error.
     pub(crate) async fn send(&self, request: &Request<'_>) -> anyhow::Result<reqwest::Response> {
         let mut waited = Duration::ZERO;
         loop {
@@ -357,8 +364,10 @@ impl Session {
     }
 }
 
-/// Whether a request with this response is sent to the next replica. A 503 from a replica means that nothing was
-/// applied. A 503 from a load balancer, which has no `audit-id`, gives no such guarantee.
+/// Whether a request with this response is sent to the next replica.
+///
+/// A 503 from a replica means that nothing was applied. A 503 from a load balancer, which lacks the header `audit-id`,
+/// gives no such guarantee.
 fn is_for_another_replica(response: &reqwest::Response, is_repeatable: bool) -> bool {
     match response.status() {
         StatusCode::SERVICE_UNAVAILABLE => is_repeatable || response.headers().contains_key("audit-id"),

@@ -1,4 +1,7 @@
 //! Prints the progress of a *roll*, which is one rolling restart, until the roll is complete or has stopped.
+//!
+//! The replicas carry out the roll by themselves. This command and each replica keep a copy of the roll's state, and
+//! merge the copies.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

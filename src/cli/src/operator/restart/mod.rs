@@ -130,7 +130,8 @@ impl Restart {
         })
     }
 
-    /// Prints a line of the plan or the progress. With `-o`, standard output is only for the result.
+    /// Prints a line of the plan or the progress. If `-o` selects a format other than a table, the line goes to
+    /// standard error, so that standard output has only the result.
     fn print_line(&self, text: &str) {
         let print = if self.output.detail().is_some() { output::line } else { output::note };
         print(&output::printable(text));
@@ -232,8 +233,8 @@ fn require_unfinished(roll: Option<Roll>, verb: &str) -> anyhow::Result<Roll> {
     })
 }
 
-/// Returns the unfinished roll. If the roll has stopped, this begins a new attempt, which forgets which agents were
-/// being restarted.
+/// Returns the unfinished roll. If the roll has stopped, this begins a new attempt, without the record of which agents
+/// were being restarted.
 fn resume_roll(last: Option<Roll>, status: &Status) -> anyhow::Result<Roll> {
     let mut roll = require_unfinished(last, "resume")?;
     if roll.stopped.take().is_some() {

@@ -1,5 +1,6 @@
-//! [`RestartClient`]: requests to a control plane during a rolling restart, when any replica may be down for a moment. The
-//! members of the control plane each store a copy of the restart's state, and merge the copies.
+//! [`RestartClient`]: requests to a control plane during a rolling restart, when any replica may be down for a moment.
+//!
+//! The replicas, which the status calls *members*, each store a copy of the restart's state, and merge the copies.
 
 use std::time::{Duration, Instant};
 
@@ -35,8 +36,10 @@ impl RestartClient<'_> {
         Ok(Status::clone(&status))
     }
 
-    /// Polls the leader's status until `find_obstacle` finds nothing in it that prevents the command. One look is not
-    /// enough, because the members' reports lag by a second. After `--timeout`, returns the last status.
+    /// Polls the leader's status until `find_obstacle` finds nothing in it that prevents the command.
+    ///
+    /// One read is not enough, because what the members report to the leader is up to a second old. After `--timeout`,
+    /// the last status is returned even if it has an obstacle.
     pub(super) fn settled_status(self, find_obstacle: impl Fn(&Status) -> Option<String>) -> anyhow::Result<Status> {
         let started = Instant::now();
         loop {

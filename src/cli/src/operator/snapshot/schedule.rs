@@ -14,8 +14,8 @@ use crate::format::Output;
 /// Show or change the schedule of backups, and the bucket that they are uploaded to.
 ///
 /// Every replica keeps backups in backups/ below its data directory, within a tenth of the disk. With --to, the leader
-/// also uploads them, encrypted with the root key. The bucket is tried before it is accepted. What no flag names stays as
-/// it is; --credentials-file alone replaces the credentials.
+/// also uploads them, encrypted with the root key. The bucket is tried before it is accepted. What no flag names stays
+/// as it is; --credentials-file alone replaces the credentials.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator snapshot schedule\n  quiltd operator snapshot schedule --every 30m --keep 48\n  quiltd operator snapshot schedule --to s3://backups/prod --endpoint https://s3.example.org --credentials-file s3.keys"

@@ -23,7 +23,7 @@ use crate::listing::{age, now};
 /// arrives.
 const STORE_TIME: Duration = Duration::from_secs(60);
 const BACKUP_TIME: Duration = Duration::from_secs(3_600);
-/// How many backups one request deletes, so that their names fit into it.
+/// How many backups one request deletes, so that their names fit into the request's body.
 const PRUNED_AT_ONCE: usize = 50;
 
 /// Sends a request to `path` below the API's route for backups.

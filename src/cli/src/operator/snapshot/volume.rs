@@ -1,6 +1,7 @@
 //! `quiltd backup volume`: the commands for backups of the data of PersistentVolumeClaims (*claims*).
 //!
 //! This file has the command line, the listing, and the tasks that a claim's node carries out: take, verify and prune.
+//! The backups are restic repositories in an S3 bucket.
 
 mod catalog;
 mod claim;
@@ -159,7 +160,7 @@ impl Volume {
     async fn list_deleted(&self, namespace: Option<&str>, claim: Option<&str>) -> anyhow::Result<Catalog> {
         let query = [("namespace", namespace), ("claim", claim), ("deleted", Some("true"))];
         let bucket = list_backups(&self.scope.connection, &self.find_id().await?, &query).await?;
-        // Refuse a replica of release 0.4.0, which ignores the parameter `deleted`. Such a replica is recognised by the
+        // Refuse a replica of quiltd 0.4.0, which ignores the parameter `deleted`. Such a replica is recognised by the
         // empty field `repository` in the backups that it lists.
         if bucket.backups.iter().any(|backup| backup.repository.is_empty()) {
             return refuse_earlier_release();

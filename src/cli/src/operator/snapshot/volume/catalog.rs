@@ -43,7 +43,8 @@ pub(super) struct KeptVolume {
 }
 
 impl KeptVolume {
-    /// Reads a PersistentVolume. Returns `None` unless it is a released directory of an agent that has had data.
+    /// Reads a PersistentVolume. Returns `None` unless the volume is a directory that a node's agent has created, is in
+    /// the phase `Released`, and is not being deleted.
     pub(super) fn read<'a>(volume: &Value, mut nodes: impl Iterator<Item = &'a Value>) -> Option<Self> {
         let (node, _) = locate_directory(volume)?;
         let has_data = field::get(volume, &["metadata", "annotations", CREATED]).is_some();
@@ -153,9 +154,11 @@ pub(super) fn find_backup<'a>(all: &'a [VolumeBackup], claim: &Claim, id: &str) 
     Ok(BackupChoice { backup, warnings: list_warnings(backup, &own) })
 }
 
-/// Returns the newest backup of a claim that is neither damaged nor taken by a copy of the control plane (another
-/// control plane that was restored from its backup and uses the same bucket). Backups from an earlier, deleted
-/// namespace with the same name count only if the present namespace has none. `all` has the oldest first.
+/// Returns the newest backup of a claim that is neither damaged nor taken by a copy of the control plane.
+///
+/// A *copy* is another control plane that was restored from a backup of this one and uses the same bucket. Backups from
+/// an earlier, deleted namespace with the same name count only if the present namespace has none. `all` has the oldest
+/// first.
 pub(super) fn choose_backup<'a>(all: &'a [VolumeBackup], claim: &Claim) -> Option<BackupChoice<'a>> {
     let mut own = Vec::from_iter(all.iter().filter(|backup| claim.has_backup(backup)));
     if own.iter().any(|backup| !backup.is_of_earlier_namespace) {
