@@ -1,5 +1,8 @@
-//! Tests of restoring a backup. Every restore starts a new *epoch*, which all replicas of that restore share. A restore
-//! that would assign a revision twice, or give the replicas different states, is refused.
+//! Tests of restoring a backup. Every restore starts a new *epoch*, which all replicas of that restore share.
+//!
+//! The number of an epoch is the time of the restore in microseconds, and the epoch's revisions start at that number.
+//! Operators pass an epoch on as `NUMBER-BACKUP`, where `BACKUP` is a fingerprint of the backup. A restore that would
+//! assign a revision twice, or give the replicas different states, is refused.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -303,8 +303,8 @@ async fn replicas_join_and_leave() {
     cluster.stop().await;
 }
 
-/// A voter is removed only if the remaining ones have a quorum; a refusal names the silent ones. The leader can be
-/// removed too, after handing over.
+/// A voter is removed only if the remaining ones have a quorum; a refusal names the voters that do not answer. The
+/// leader can be removed too, after it has transferred its leadership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removing_a_voter_must_leave_a_quorum() {
     let mut cluster = Cluster::start(3).await;
@@ -343,8 +343,8 @@ async fn removing_a_voter_must_leave_a_quorum() {
     cluster.stop().await;
 }
 
-/// A demoted voter still receives the log, and can be promoted again. Leadership goes to the best voter when none is
-/// named, and never to a learner.
+/// A demoted voter still receives the log, and can be promoted again. A transfer of leadership to a learner is refused,
+/// and a transfer without a target chooses another voter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voters_become_learners_and_back() {
     let cluster = Cluster::start(3).await;
@@ -403,8 +403,9 @@ async fn without_a_quorum_nothing_is_acknowledged() {
 }
 
 /// A replica that returns with its old id but without its log receives nothing and no longer counts towards a quorum,
-/// and the leader continues without taking acknowledged entries for lost. With a new id the replica can join again. So
-/// openraft never has to detect stale answers of such a replica, which it could not do before alpha.28.
+/// and the leader continues to commit writes.
+///
+/// The replica can join again only with a new id, so openraft never has to detect stale answers of such a replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_lost_its_log_does_not_count() {
     let mut cluster = Cluster::start(3).await;

@@ -102,8 +102,8 @@ async fn damage_while_a_replica_was_down_is_repaired() {
     cluster.stop().await;
 }
 
-/// A byte is damaged under a running replica, the leader. The scan finds it and the replica stops, the others elect a
-/// new leader, and it returns with a good state.
+/// A byte of the leader's state is damaged while the leader runs. The scan finds the damage and the leader stops. The
+/// others elect a new leader, and the former leader returns with an intact state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_under_the_leader_is_repaired() {
     let (mut cluster, leader, _) = filled(150).await;
@@ -182,7 +182,7 @@ async fn a_lost_state_is_replaced_after_the_log_was_purged() {
     cluster.until(hit, |status| status.purged_index.is_some_and(|index| index >= 50)).await;
 
     cluster.shut_down(hit).await;
-    // The replica's own snapshot would cover as much; without it a peer is needed.
+    // Delete the replica's own snapshot, which also covers the purged entries, so that a peer's state is needed.
     std::fs::remove_dir_all(cluster.data(hit).join("snapshots")).expect("removed");
     std::fs::remove_file(cluster.data(hit).join("state/CURRENT")).expect("removed");
 
@@ -313,9 +313,11 @@ async fn lost_log_entries_are_replaced_by_a_peers_state_without_a_leader() {
     cluster.stop().await;
 }
 
-/// The write-ahead log of a replica is damaged, so it is unknown which entries it had acknowledged. It takes no part in
-/// Raft as long as a quorum may rely on them. Once a leader has named the index it must reach, it fetches a state that
-/// reaches that index, and is a voter again.
+/// RocksDB's write-ahead log for a replica's Raft log is damaged, so it is unknown which entries the replica had
+/// acknowledged.
+///
+/// The replica takes no part in Raft as long as a quorum may rely on those entries. Once a leader has named the index
+/// that the replica must reach, the replica fetches a state that reaches that index, and is a voter again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_whose_end_is_lost_waits_for_a_leader() {
     let (mut cluster, leader, followers) = filled(20).await;

@@ -11,7 +11,7 @@ const FIRST: u32 = 0;
 /// The duration of several rounds in which a leader checks whether it can raise the level.
 const SEVERAL_CHECKS_MS: u64 = 2_500;
 
-/// The identity file in a data directory.
+/// Reads the file `identity` of a replica, which records the format and the feature level of its data directory.
 fn identity(cluster: &Cluster, id: u64) -> String {
     std::fs::read_to_string(cluster.data(id).join("identity")).expect("a data directory has one")
 }

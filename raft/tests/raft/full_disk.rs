@@ -1,4 +1,7 @@
 //! Tests of a replica whose disk is nearly full, among others with room: the alarms, and which replica leads then.
+//!
+//! The *reserve* is the space that should stay free on each disk. While any voter has less, the leader refuses new
+//! objects, unless their transaction sets `uses_reserve`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -124,9 +127,10 @@ async fn a_replica_with_a_full_disk_gets_no_vote() {
     cluster.stop().await;
 }
 
-/// All replicas raise an alarm for a follower whose disk is full. It does not become leader, whether chosen or named,
-/// unless the caller accepts that. When the leader dies, the follower with room takes over, and refuses what the full disk
-/// could not store.
+/// All replicas raise an alarm for a follower whose disk is full. A transfer of leadership never chooses that follower,
+/// and is refused if it names that follower, unless the caller forces it.
+///
+/// When the leader dies, the follower with room takes over, and refuses new objects until the full disk has room again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_with_a_full_disk_does_not_lead() {
     let mut cluster = Cluster::start(3).await;

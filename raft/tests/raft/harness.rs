@@ -68,7 +68,7 @@ struct Node {
 pub(crate) struct Cluster {
     authority: Authority,
     timing: Timing,
-    /// When a disk counts as stalled.
+    /// A replica stops if no write to its log becomes durable for this long.
     stalled: Duration,
     nodes: BTreeMap<u64, Node>,
 }
@@ -105,7 +105,7 @@ impl Cluster {
         Self::uninitialized(size, timing).await.initialized().await
     }
 
-    /// Sets when a disk counts as stalled, for the replicas that start from now on.
+    /// Sets how long a replica's log may stall before the replica stops, for the replicas that start from now on.
     pub(crate) fn limit_stalls(&mut self, stalled: Duration) {
         self.stalled = stalled;
     }

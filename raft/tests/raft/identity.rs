@@ -28,7 +28,8 @@ async fn replicas_at_swapped_addresses_are_not_confused() {
         cluster.restart(id).await;
     }
 
-    // The third replica reaches neither of the two. Each of them reaches it, and can lead with its vote.
+    // `stays` cannot connect to either of the swapped replicas. Each of them can connect to `stays`, and can become
+    // leader with the vote of `stays`.
     let leads = cluster.leader().await;
     let missed = if leads == one { other } else { one };
     assert_ne!(leads, stays, "it leads although it reaches neither peer");

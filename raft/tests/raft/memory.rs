@@ -120,8 +120,8 @@ async fn local_proposals_are_fenced() {
     assert_eq!(replica.propose_local(stale, txn).await.err(), Some(ProposeError::NotLeader));
 }
 
-/// Services answer on the leader, with different errors for a failure and an unknown service; status shows the replica
-/// as it is.
+/// A *service* is a named request handler that answers on the leader. A handler that fails and an unknown name give
+/// different errors. The status shows the replica as a ready leader.
 #[tokio::test]
 async fn services_and_status() {
     let replica = Replica::memory(ReplicaId(7)).await;
@@ -141,7 +141,8 @@ async fn services_and_status() {
     assert_eq!(status.failures_tolerated, 0);
 }
 
-/// Dropping a cluster ends its watches and reads, and no others.
+/// A control plane stores many Kubernetes clusters. Dropping (deleting) one of them ends the watches and reads of its
+/// keys, and no others.
 #[tokio::test]
 async fn dropping_a_cluster_takes_effect_at_once() {
     let replica = Replica::memory(ReplicaId(1)).await;
@@ -160,8 +161,8 @@ async fn dropping_a_cluster_takes_effect_at_once() {
     assert_eq!(kept.next().await.expect("open").events.len(), 1);
 }
 
-/// Status and views report the compaction floors (the oldest readable revisions), overall and per cluster. A read at
-/// the floor works, and one before it fails.
+/// Status and views report the compaction floors (the oldest readable revisions), overall and per Kubernetes cluster. A
+/// read at the floor works, and one before it fails.
 #[tokio::test]
 async fn the_compaction_floor_is_reported() {
     let replica = Replica::memory(ReplicaId(1)).await;
@@ -220,7 +221,9 @@ async fn a_restart_replays_the_log() {
     replica.shutdown().await;
 }
 
-/// openraft #1960: the entry that initializes a control plane is reported durable only after the leader's first entry.
+/// Tests the case of openraft issue #1960: the entry that initializes a control plane is reported durable only after
+/// the leader's first entry.
+///
 /// The late report is about an older entry and must not replace the newer one; otherwise a single replica would never
 /// commit anything.
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! Tests that a view with pending (uncommitted) operations shows the state that their transaction leaves once it is
 //! committed.
+//!
+//! A *view* reads a replica's state at one revision. `View::add` puts pending operations on top of that state.
 
 use bytes::Bytes;
 use quilt_proto::{Key, KeyPrefix, Op, Put, Record, ReplicaId, Txn};
@@ -56,7 +58,7 @@ async fn pending_operations_read_like_committed_ones() {
 
     for round in 0..150 {
         let ops: Vec<Op> = (0..=rng.below(25)).map(|_| random_op(&mut rng)).collect();
-        // Add the operations in steps, as the parts of a transaction are planned.
+        // Add the operations in two steps, like a caller that builds a transaction part by part.
         let (first, rest) = ops.split_at(ops.len() / 2);
         let before = base.clone();
         let mut planned = base;

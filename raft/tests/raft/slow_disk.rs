@@ -1,5 +1,7 @@
-//! Tests of a replica whose real log is slow or stalled. They wait for what must happen in the end. How soon it happens,
-//! and that nothing else does, is tested in virtual time: `cluster-tests/simulation/src/slow_disk_tests.rs`.
+//! Tests of a replica on a real disk whose log syncs are slow or stalled.
+//!
+//! They wait only for the final outcome. How soon the outcome is reached, and that nothing else happens, is tested in
+//! virtual time: `cluster-tests/simulation/src/slow_disk_tests.rs`.
 
 use std::time::Duration;
 

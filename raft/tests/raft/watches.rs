@@ -120,7 +120,7 @@ async fn follow(
     }
 }
 
-/// Checks all guarantees at once: any violation shows as a difference to the truth.
+/// Checks all guarantees at once: any violation shows as a difference between `received` and the writes in `truth`.
 fn check(received: &Received, truth: &Truth, name: &str) {
     let ends: BTreeSet<Revision> = truth.values().map(|known| known.txn_end).collect();
     let expected: Vec<(&Revision, &Write)> = truth
@@ -223,8 +223,8 @@ async fn watches_deliver_exactly_what_was_written() {
     let following = follow(vec![back.clone()], whole, listed_at, ended.clone());
     watchers.push(("after a list".into(), tokio::spawn(following)));
     for (name, prefix) in &prefixes {
-        // The restarted replica's ring of recent events starts with the restart, so everything earlier is read from
-        // history.
+        // The restarted replica has in memory only the events since its restart, so these watches read all earlier
+        // events from the history in its stored state.
         let following = follow(vec![back.clone()], prefix.clone(), Revision::ZERO, ended.clone());
         watchers.push((format!("{name} on the restarted replica"), tokio::spawn(following)));
     }

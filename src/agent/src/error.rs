@@ -34,7 +34,7 @@ pub enum AgentError {
     OtherRuntime { path: PathBuf, flags: String },
     #[error("{} is not the data directory of an agent", path.display())]
     NoDataDirectory { path: PathBuf },
-    /// The kubelet endpoint cannot listen.
+    /// The agent cannot open a listening socket, such as that of its kubelet endpoint or its metrics.
     #[error("cannot listen on {address}")]
     Listen {
         address: SocketAddr,

@@ -27,7 +27,7 @@
 //!
 //! ```text
 //! join ──► session ───┬─► heartbeat   every 10 s
-//!  (identity on disk) ├─► sync        long poll of the objects ─────► supervisor (a task for each pod) ──► runtime, report
+//!  (identity on disk) ├─► sync        long poll of the Pods ──► supervisor (a task for each pod) ──► runtime, report
 //!                     ├─► tokens      of service accounts, for the volumes of pods
 //!                     ├─► network     with real containers (runtime `cri`): routes, Services, policies and DNS
 //!                     ├─► devices     with real containers: the device plugins

@@ -66,7 +66,8 @@ pub struct AgentOptions {
     pub cluster: String,
     /// File with a join token (`qj_…`). Required for the first start, and after the node was removed.
     pub join_token_file: Option<PathBuf>,
-    /// CA certificates (PEM) of the control plane, both for requests to it and for its requests to the kubelet endpoint.
+    /// CA certificates (PEM) of the control plane, both for requests to it and for its requests to the kubelet
+    /// endpoint.
     pub ca_file: PathBuf,
     /// Name of the node; the hostname by default.
     pub name: Option<String>,
@@ -87,7 +88,8 @@ pub struct AgentOptions {
     /// The directory that holds the data of PersistentVolumeClaims. By default that is in the data directory.
     pub storage_path: Option<PathBuf>,
     pub on_shutdown: OnShutdown,
-    /// Called when the control plane asks for a restart. If it succeeds, the agent ends and leaves its pods running.
+    /// Called when the control plane asks for a restart, or when the host's detected address has changed. If the call
+    /// succeeds, the agent ends and leaves its pods running.
     pub prepare_restart: Option<PrepareRestart>,
     /// `PATH` of containers that do not set one.
     pub search_path: String,

@@ -40,8 +40,9 @@ impl std::fmt::Debug for PeerIdentity {
     }
 }
 
-/// The protocol of a connection, agreed in TLS (ALPN).
+/// The ALPN protocol name of the connections that carry the log, forwarded writes and snapshots.
 const DATA: &[u8] = b"h2";
+/// The ALPN protocol name of the connections that carry votes, heartbeats and pings.
 pub(crate) const CONTROL: &[u8] = b"quilt-control/1";
 
 /// The identity in use. It can be replaced, and new connections use the latest identity.

@@ -3,9 +3,9 @@
 //! Each connection leads to a replica that is ready, and is closed when that replica fails, so that the client connects
 //! again. Containers reach the API through the agent's gateway. `quiltd proxy` runs a gateway for all other clients.
 //!
-//! The gateway passes TLS on unchanged, and so sees no credential. A client verifies the replica by the name
-//! `127.0.0.1`, and a pod by the cluster IP of the API. Both are in the serving certificates that the control plane
-//! issues for itself.
+//! The gateway passes TLS on unchanged, and so sees no credential. A client on the host verifies the replica's
+//! certificate for the address `127.0.0.1`, and a client in a pod verifies it for the cluster IP of the API. Both
+//! addresses are in the serving certificates that the control plane issues for itself.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,7 +1,7 @@
 //! The self-signed certificate of the kubelet endpoint.
 //!
-//! The control plane pins the certificate of the kubelet endpoint by its SHA-256, which the agent sends when it registers.
-//! Therefore the certificate needs no CA, and stays the same across restarts.
+//! The control plane pins the certificate of the kubelet endpoint by its SHA-256, which the agent sends when it
+//! registers. Therefore the certificate needs no CA, and stays the same across restarts.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! [`DataDirectory`]: the private directory of an agent.
+//! [`DataDirectory`]: the private directory of an agent. Its main entries are:
 //!
 //! ```text
 //! agent.lock         locked while an agent uses the directory

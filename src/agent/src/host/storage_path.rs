@@ -1,6 +1,7 @@
-//! Chooses the *root*: the directory in which a node keeps the data of PersistentVolumeClaims. A root outside the
-//! agent's data directory is recorded, so that a changed or forgotten `--storage-path` does not hide the data from its
-//! Pods.
+//! Chooses the *root*: the directory in which a node keeps the data of PersistentVolumeClaims.
+//!
+//! A root outside the agent's data directory is recorded, so that a changed or forgotten `--default-local-storage-path`
+//! does not hide the data from its Pods.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -18,8 +19,10 @@ pub(crate) fn read_root(data: &DataDirectory) -> Result<Option<PathBuf>, AgentEr
     Ok(data.read::<Option<PathBuf>>(RECORD)?.flatten())
 }
 
-/// Returns the root for `given`, the value of the storage path option. Fails if the former root is a different
-/// directory that still has data, or is missing.
+/// Returns the root for `given`, the value of `--default-local-storage-path`.
+///
+/// Fails if the former root is a different directory that still has data. Also fails if the recorded root is missing,
+/// unless the new root has data.
 pub(crate) fn check_root(data: &DataDirectory, given: Option<&Path>) -> Result<PathBuf, AgentError> {
     let refuse = |reason| AgentError::Option { option: "--default-local-storage-path", reason };
     let default = data.join("volumes");

@@ -87,7 +87,7 @@ fn set_parameter(request: &mut LogRequest, name: &str, value: &str, now: Timesta
                 _ => return Err("All, Stdout or Stderr"),
             }
         }
-        // Ignore parameters of later versions.
+        // Ignore unknown parameters, which a newer control plane may send.
         _ => {}
     }
 

@@ -90,7 +90,8 @@ impl Reset {
             done(&format!("ended the processes of all Pods ({pods})"));
         }
 
-        // A separate directory for claims is kept, because other nodes may share its disk.
+        // The data of PersistentVolumeClaims is kept if it is outside the data directory, because other nodes may share
+        // its disk.
         if let Ok(Some(root)) = storage_path::read_root(&self.data) {
             done(&format!("kept {}, which has the data of claims", root.display()));
         }
@@ -135,8 +136,10 @@ pub async fn remove_containers(data_dir: &Path) -> Result<(), AgentError> {
     durable::remove_optional(&record).map_err(AgentError::file(record))
 }
 
-/// Removes the containers and mounts of all pods. Without `socket` it also ends the agent's own containerd, and kills
-/// the containers that containerd could not remove: containerd may be damaged, or no longer installed.
+/// Removes the containers and mounts of all pods. `socket` is the socket of an external container runtime.
+///
+/// Without `socket`, the agent has its own containerd. This function then also ends that containerd, and kills the
+/// containers that containerd could not remove: containerd may be damaged, or no longer installed.
 pub(crate) async fn remove_pods(data_dir: &Path, socket: Option<&Path>) -> Result<(), AgentError> {
     if socket.is_none() {
         let by_containerd = async {

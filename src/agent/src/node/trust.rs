@@ -67,7 +67,8 @@ pub(crate) struct Trust {
     certificate: KubeletCertificate,
     /// SHA-256 of the CA file that the operator has given.
     given: String,
-    /// SHA-256 of the newest CA file that the agent has considered.
+    /// SHA-256 of the CA file that the agent trusts, or of a newer one that it has declined because that file verifies
+    /// no server.
     sha256: String,
 }
 
@@ -100,7 +101,8 @@ impl Trust {
         }
     }
 
-    /// Downloads the new CAs, checks that they verify a server, and trusts them from then on.
+    /// Downloads the new CAs, and trusts them from then on if they verify a server. If only the old CAs verify a
+    /// server, keeps the old CAs and succeeds.
     async fn switch_to(&self, current: &str) -> Result<(), String> {
         let trusted = self.control.replicas.http();
         let pem = self.control.authority(&trusted).await.ok_or("no server has sent it")?;

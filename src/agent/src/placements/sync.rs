@@ -268,8 +268,11 @@ impl Sync {
         assignment.pending_resize.is_none()
     }
 
-    /// Decides whether the node runs a Pod. A Pod that has started here before is not checked against the other Pods
-    /// again. That case occurs when the node has lost the Pod's state on disk.
+    /// Decides whether the node runs a Pod.
+    ///
+    /// Two kinds of Pods are checked only by the runtime, and not against the Node and its other Pods: a Pod that
+    /// deletes the data of a PersistentVolume, and a Pod that has started here before. The latter arrives here when the
+    /// node has lost the Pod's state on disk.
     fn admit(&self, pod: &Pod) -> Result<(), Refusal> {
         self.supervisor.runtime.admit(pod)?;
 
@@ -427,6 +430,8 @@ impl Sync {
 
     /// Ends all pods for good within `period`, so that they are replaced on other nodes. Critical pods stop last, and
     /// get the last third of the period.
+    ///
+    /// Pods that delete the data of a PersistentVolume are left out.
     pub(crate) async fn terminate_all(&self, period: Duration) {
         let mut states = self.supervisor.all();
         states.retain(|state| {

@@ -95,7 +95,7 @@ impl ApiRequest {
 
     /// Marks the request as one whose route older replicas lack. Their 404 then counts as no response.
     ///
-    /// Use it for routes that `quiltd` 0.4.0 lacks. Also use it for routes that only the unsupported release 0.3.0
+    /// Use it for routes that `quiltd` 0.4.0 lacks. Also use it for routes that only the unsupported `quiltd` 0.3.0
     /// lacks, if the agent must wait until such a replica is upgraded instead of acting on its 404.
     pub(crate) fn on_new_route(self) -> Self {
         Self { is_new: true, ..self }
@@ -107,7 +107,8 @@ impl ApiRequest {
     }
 }
 
-/// A response of the control plane with status 2xx, 304 or 4xx. Any other status makes the client try the next replica.
+/// A response of the control plane with status 2xx, 304, or 4xx other than 429. Any other status makes the client try
+/// the next replica.
 #[derive(Debug, Clone)]
 pub(crate) struct ApiResponse<T> {
     pub(crate) status: u16,

@@ -5,7 +5,7 @@
 //! `GET /readyz` without a credential. It shows whether a replica can serve, and its response names the other replicas.
 //!
 //! A probe can be sent to several replicas at a time, which a write cannot. So a request goes only to a replica that
-//! has just answered a probe.
+//! has answered a probe. The caller decides how old that answer may be.
 
 mod members;
 mod race;

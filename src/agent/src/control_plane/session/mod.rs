@@ -1,4 +1,6 @@
 //! [`Session`]: the requests that a registered node sends to the control plane, one method for each route.
+//!
+//! A *placement* is a Pod that is bound to this node. A parameter `placement` is the control plane's ID of a placement.
 
 mod backups;
 
@@ -135,8 +137,8 @@ impl Session {
     }
 
     fn long_poll(&self, route: &str, etag: Option<&str>, waits: bool) -> ApiRequest {
-        // Send `wait_secs` too, because a replica of release 0.3.0 ignores `timeout_secs`. Without `wait_secs` it would
-        // respond at once, and the agent would poll it in a busy loop.
+        // Send `wait_secs` too, because a replica that runs `quiltd` 0.3.0 ignores `timeout_secs`. Without `wait_secs`
+        // it would respond at once, and the agent would poll it in a busy loop.
         let (wait_secs, timeout_secs) = if waits { (WAIT_SECS_MAX, POLL_TIMEOUT_SECS) } else { (0, 0) };
         let request =
             ApiRequest::get(self.path(&format!("/{route}?wait_secs={wait_secs}&timeout_secs={timeout_secs}")));

@@ -23,7 +23,8 @@ const TOKEN_BYTES_MAX: usize = 16 << 10;
 const REVIEWS_MAX: usize = 4;
 const REFUSAL_PAUSE: Duration = Duration::from_millis(100);
 
-/// The time at which each cached permission expires, by the hash of the token and the subresource.
+/// The time at which each cached permission expires, by the hash of the token and by the subresource of the Node that
+/// the token may read, such as `metrics`.
 type Permissions = HashMap<(Vec<u8>, &'static str), Instant>;
 
 pub(crate) struct Access {

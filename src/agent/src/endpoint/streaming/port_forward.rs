@@ -1,7 +1,7 @@
 //! Forwards connections of a client to ports of a pod.
 //!
-//! Each connection is a pair of SPDY streams: one for its data, and one for the text of an error. The SPDY connection may be
-//! inside a WebSocket. Clients without SPDY name their ports in the request, and get one connection to each.
+//! Each connection is a pair of SPDY streams: one for its data, and one for the text of an error. The SPDY connection
+//! may be inside a WebSocket. Clients without SPDY name their ports in the request, and get one connection to each.
 
 use std::collections::HashMap;
 use std::io;

@@ -36,7 +36,7 @@ impl StreamRequest {
                 "output" => wanted.stdout = value == "1",
                 "error" => wanted.stderr = value == "1",
                 "tty" => wanted.terminal = value == "1",
-                // Ignore parameters of later versions.
+                // Ignore unknown parameters, which a newer control plane may send.
                 _ => {}
             }
         }

@@ -75,6 +75,8 @@ impl Host {
         }
     }
 
+    /// Returns the part of a heartbeat that names this host. Set `is_alive` when repeating a heartbeat that was refused
+    /// because another host had sent one for the node. It proves that this host still runs, and takes the node back.
     pub(super) fn claim(&self, is_alive: bool) -> HostClaim {
         HostClaim { id: self.id.clone(), is_alive: is_alive.then_some(true), is_waiting: None }
     }

@@ -85,6 +85,7 @@ pub(crate) struct Objects {
     tag: Option<String>,
     /// The objects that the control plane has listed, by ID.
     listed: BTreeMap<String, ObjectRevision>,
+    /// The ID of the key that signs service account tokens. When it changes, all Pods are resolved again.
     token_key: String,
     /// How many lists have arrived.
     lists: u64,
@@ -108,8 +109,10 @@ impl Objects {
         Self { reads_node, ..Self::default() }
     }
 
-    /// Waits for a change, but at most for some minutes. After an error, the next call continues with the objects that
-    /// have arrived.
+    /// Waits for the next list or the end of a download.
+    ///
+    /// With `may_wait`, the control plane may hold the list back for some minutes, until something changes. After an
+    /// error, the next call continues with the objects that have arrived.
     pub(crate) async fn poll(&mut self, session: &Session, may_wait: bool) -> Result<Update, SessionError> {
         self.start_downloads(session);
         if self.listing.is_empty() {
