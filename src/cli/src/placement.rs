@@ -102,7 +102,7 @@ pub(crate) struct Placements {
     names: HashMap<String, String>,
 }
 
-/// Longer messages are cut, except for `-o wide`.
+/// A table cuts a placement's message after this many characters, except with `-o wide`.
 const MESSAGE_CHARS_MAX: usize = 60;
 
 impl Placements {
@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(placements().row(&typed(pending), Detail::Screen, 0), ["gone/0", "pending", "-", "0s", "-"]);
     }
 
-    /// A placement is found by its ID and by its name, unless two workloads have the same one.
+    /// A placement is found by its ID and by its name, unless two workloads have the same name.
     #[test]
     fn placements_are_found() {
         let placement =

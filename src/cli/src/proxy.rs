@@ -1,5 +1,5 @@
-//! `quiltd proxy`: a local TCP proxy that passes each connection on to a replica that is ready. The agent has the same
-//! proxy built in, as its gateway.
+//! `quiltd proxy`: a local TCP proxy that passes each connection on to a replica of the control plane that is ready.
+//! The node agent has the same proxy built in, and calls it its *gateway*.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! Writes `docs/reference/commands.md` from the command-line parser, and fails when the page differs.
+//! Tests of the command line. One generates the text of `docs/reference/commands.md` from the command-line parser, and
+//! fails if the page in the repository differs.
 
 use std::fmt::Write as _;
 
@@ -11,13 +12,13 @@ const INTRODUCTION: &str = "# Commands, options and environment variables\n\n\
     its variable.\n\n";
 const OPTIONS: &str = "| option | variable | default | meaning |\n| --- | --- | --- | --- |\n";
 
-/// `UPDATE=1` writes the page.
+/// With the environment variable `UPDATE=1`, this test rewrites the page.
 #[test]
 fn the_page_has_every_flag() {
     quilt_test_support::page::check("docs/reference/commands.md", &page().expect("writing to a string"));
 }
 
-/// Scripts that were written for release 0.2.0 have these flags.
+/// Scripts that were written for quiltd 0.2.0 use these flags.
 #[test]
 fn renamed_flags_are_still_accepted() {
     for line in [

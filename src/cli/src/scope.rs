@@ -1,5 +1,8 @@
 //! [`Scope`]: the flags of commands that work in one of a tenant's clusters, and [`TenantCluster`], the requests they
 //! send.
+//!
+//! A *key* is an API key. A tenant's key gives access to that tenant's clusters, and an *admin key* is an operator's
+//! key for the whole control plane.
 
 use std::time::Duration;
 
@@ -42,7 +45,7 @@ impl Scope {
         Ok(TenantCluster { id, session, connection: self.connection.clone() })
     }
 
-    /// Opens the cluster for a command that only uses the Kubernetes API. That API takes an admin key in the clusters
+    /// Opens the cluster for a command that only uses the Kubernetes API. That API accepts an admin key in the clusters
     /// of all tenants.
     pub(crate) async fn open_any(&self) -> anyhow::Result<TenantCluster> {
         Ok(self.find_any().await?.1)
@@ -112,7 +115,7 @@ impl TenantCluster {
         Self::open(&self.id, self.connection.with_extra_time(duration))
     }
 
-    /// The Quilt route `rest` of this cluster.
+    /// The path `rest` of this cluster in quiltd's own REST API, the Quilt API.
     pub(crate) fn route(&self, rest: &str) -> String {
         format!("{CLUSTERS}/{}/{rest}", self.id)
     }

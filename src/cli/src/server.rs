@@ -196,8 +196,11 @@ impl Server {
         Ok(Joining { url, token_file, data_dir: self.data_dir.clone(), address, names, token_command })
     }
 
-    /// Returns the replica that owns the data directory. With `--join`, a new replica joins first. Flags that
-    /// contradict the owner are refused. `token_command` tells the user how to get a new token.
+    /// Returns the replica that owns the data directory, or `None` if none does yet. With `--join`, a new replica joins
+    /// first.
+    ///
+    /// Flags that contradict the owner are refused. `token_command` is the command that errors name for getting a new
+    /// token.
     pub(super) fn owner(&self, token_command: &'static str) -> anyhow::Result<Option<Owner>> {
         let joining = self.join.as_ref().zip(self.token_file.as_ref());
         match (Owner::read(&self.data_dir, joining.is_some())?, joining) {
@@ -217,7 +220,8 @@ impl Server {
         }
     }
 
-    /// Finds what would keep the replica from starting, as far as that is possible while it runs.
+    /// Finds what would keep the replica from starting, as far as that can be checked while an earlier process of the
+    /// replica still runs.
     pub(super) fn check(self) -> anyhow::Result<()> {
         if let Ok(Some(owner)) = Owner::read(&self.data_dir, self.join.is_some()) {
             owner.check_id(self.id)?;

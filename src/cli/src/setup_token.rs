@@ -59,7 +59,8 @@ pub(crate) struct SetupToken {
     pub(crate) addresses: Vec<String>,
     /// SHA-256 of the CA certificate.
     ca: String,
-    /// A replica token, a join token or a login token.
+    /// The credential: a *replica token* for a new replica, a *join token* for a new node, or a *login token* that a
+    /// person exchanges for an admin key.
     pub(crate) secret: String,
     /// The ID of the cluster that agents join.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -147,8 +148,8 @@ impl SetupToken {
             hinted(error, "check that the token is of this control plane, and that no proxy intercepts TLS")
         })?;
 
-        // While the CA is being replaced, there are several CAs. They are fetched again over verified TLS, since only
-        // that answer can be trusted to name the others.
+        // While the CA is being replaced, there are several CAs. The first answer was not verified, and the token
+        // vouches for only one CA in it. So fetch the CAs again, over TLS that is verified with that one.
         let ca_pem = get(http::client(Some(&pinned), REQUEST_TIMEOUT)?).await?.text().await?;
         Ok(Reached { url: url.to_owned(), ca_pem })
     }

@@ -1,7 +1,7 @@
 //! `quiltd status`: the health of the control plane in one sentence, then a table of its replicas.
 //!
-//! The *feature level* is the version of the commands and formats in use. It rises once all replicas support a higher
-//! one.
+//! The *feature level* is the version of the Raft commands and storage formats in use. It rises once all replicas
+//! support a higher one.
 
 use std::time::{Duration, Instant};
 
@@ -129,7 +129,8 @@ impl Status {
 /// Voters must have stored the Raft log up to the index `committed`, which is taken from the first healthy status. The
 /// index is fixed, because under load voters never have the whole log.
 fn obstacle(status: &status::Status, committed: &mut Option<u64>) -> Option<String> {
-    // Only the replicas count: a tenant's PersistentVolumeClaim without a good backup must not keep the operator waiting.
+    // Only the health of the replicas counts: a tenant's PersistentVolumeClaim without a good backup must not keep the
+    // operator waiting.
     if !status.are_replicas_healthy() {
         return Some(status.summary.clone());
     }
@@ -377,7 +378,8 @@ mod tests {
         assert_eq!(feature_level(&typed(json!({"leader": 1}))), None);
     }
 
-    /// The line about the history is shown, but left out for an earlier release, which reports no history.
+    /// The line about the readable revisions is shown, except for a replica of an earlier quiltd release, which does
+    /// not report them.
     #[test]
     fn the_history_is_shown() {
         let status = json!({"revision": 40, "history": {"floor": 12, "floors": [], "floors_left_out": 0}});

@@ -16,8 +16,8 @@ use crate::scope::{Scope, TenantCluster};
 
 /// How many changes of one command are shown without `-o wide`.
 const CHANGES_MAX: usize = 3;
-/// The users of the two keys that a new control plane gives to its operator. They count as one person, since quiltd
-/// chooses between them by itself.
+/// The user names of the admin key and of the built-in tenant's key, which a new control plane gives to its operator.
+/// They count as one person, since quiltd chooses between the keys by itself.
 const FIRST_KEYS: [&str; 2] = ["quilt:admin", "quilt:tenant:default"];
 
 /// List the last commands that changed a cluster, or take one back.

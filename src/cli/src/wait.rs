@@ -1,5 +1,8 @@
 //! The flag `--wait`: waits until the replicas of a workload run, or until a drained node has no Pods left. Each wait
 //! ends on a failure or after a time limit.
+//!
+//! A *workload* is the Quilt API's object that runs the same container several times. Each of these *replicas* is a
+//! Pod, which that API shows as a *placement*.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -23,7 +26,7 @@ const RUNS_FOR: Duration = Duration::from_secs(1);
 /// another may need a restart.
 const DOWN_FOR: Duration = Duration::from_secs(5);
 
-/// How long to look for a reason after the time is up.
+/// How long to look for the reason why a workload does not run, after the wait has timed out.
 const REASON_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,8 +104,8 @@ async fn follow_workload(cluster: &TenantCluster, id: &str, generation: u64) -> 
                 let hint = "correct the workload with quiltd workload update, or delete it";
                 return Err(hinted(anyhow::anyhow!("{reason}"), hint));
             }
-            // The progress has changed during the pause. That change is also a watch event, so the next read comes at
-            // once.
+            // The progress has changed during the pause. That change also wakes the watches of `follower`, so the next
+            // read comes at once.
             _ => {}
         }
     }
@@ -174,7 +177,7 @@ pub(crate) async fn wait_drained(
 }
 
 /// Waits until a node has no Pods, and keeps the names of the remaining ones in `left`. Pods are counted rather than
-/// placements, because a container that is being stopped is no placement any more.
+/// placements, because a Pod that is being stopped is no longer listed as a placement.
 async fn follow_pods(cluster: &TenantCluster, node: &str, left: &mut Vec<String>) -> anyhow::Result<()> {
     let pods = format!("api/v1/pods?fieldSelector=spec.nodeName%3D{node}");
     let mut follower = Follower::new(cluster, cluster.kubernetes(&pods), &[&pods])?;

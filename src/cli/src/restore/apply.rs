@@ -1,7 +1,9 @@
 //! Carries out a restore or an undo: shows its plan, asks for confirmation, executes the plan, and reports what could
 //! not be restored.
 //!
-//! An *undo* takes back one *command*: all the writes of one run of a program, such as kubectl or Helm.
+//! A *restore* returns objects to an earlier state, from the cluster's history or from a backup. The server answers a
+//! dry run with the *plan*: the list of objects to create, update or delete. An *undo* takes back one *command*: all
+//! the writes of one run of a program, such as kubectl or Helm.
 
 use std::time::Duration;
 
@@ -17,7 +19,7 @@ use crate::confirm::Confirm;
 use crate::format::Output;
 use crate::scope::{TenantCluster, is_missing};
 
-/// How long the restored server of a webhook may take to answer.
+/// How long to wait for an admission webhook whose own server has just been restored.
 const WEBHOOK_TIME: Duration = Duration::from_secs(300);
 const WEBHOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long finalizers may take. A PersistentVolumeClaim waits for its Pods, whose grace period is 30 s by default.
@@ -154,7 +156,7 @@ impl Applier<'_> {
         Ok(Restore { missed: done.counts.skip, ..done })
     }
 
-    /// Prints a line for people: to standard error if a program reads the output.
+    /// Prints a line for people. It goes to standard error if `-o` has chosen a format for programs, such as JSON.
     pub(crate) fn say(self, line: &str) {
         if self.output.detail().is_some() { output::line(&output::printable(line)) } else { output::note(line) }
     }
@@ -283,8 +285,8 @@ fn phrase_question(plan: &Restore, cluster: &str) -> String {
     format!("{} in cluster '{cluster}'?", phrase_counts(plan, "delete", "change"))
 }
 
-/// Returns the summary of a finished restore. For a restore to a point, deletions count as restored objects, because
-/// scripts read that line.
+/// Returns the summary of a finished restore. Only an undo reports its deletions separately. Other restores count them
+/// as restored objects, because scripts read that line.
 fn phrase_result(done: &Restore) -> String {
     match done.command {
         Some(_) => phrase_counts(done, "deleted", "restored"),

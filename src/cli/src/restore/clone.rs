@@ -1,5 +1,5 @@
-//! `quiltd restore --into`: clones a cluster. It creates a new cluster for the objects, and deletes that cluster again
-//! unless all objects arrive.
+//! `quiltd restore --into`: clones a cluster: it copies the objects of a cluster, an export or a backup into a new
+//! cluster. It deletes the new cluster again unless all objects arrive.
 
 use anyhow::{Context, anyhow, ensure};
 use futures::FutureExt;
@@ -130,7 +130,7 @@ impl Restore {
 
 /// Creates the cluster and restores the objects into it. After a failure or Ctrl-C, it deletes the cluster again.
 ///
-/// With `data`, the claims begin with backups, and the returned lines say with which.
+/// With `data`, the PersistentVolumeClaims will be filled from backups, and the returned lines name those backups.
 async fn create_clone(
     connection: &Connection,
     session: &Session,

@@ -57,7 +57,8 @@ impl Export {
     }
 }
 
-/// Requests the objects of a cluster, or of one namespace, as they are now or were at the point `at`.
+/// Requests the objects of a cluster, or of one namespace, as they are now or were at `at`, which is a value of the
+/// flag `--at`.
 pub(super) async fn fetch(scope: &Scope, namespace: Option<&str>, at: Option<&str>) -> anyhow::Result<restore::Export> {
     let cluster = scope.open_any().await?.with_extra_time(SERVER_TIME)?;
     let query = serde_urlencoded::to_string([("namespace", namespace), ("at", at)])?;

@@ -14,7 +14,7 @@ const PAGE: usize = 100;
 /// Prefixes of the user names under which the control plane and the nodes write.
 const SYSTEM_USERS: [&str; 4] = ["system:control-plane", "system:controller:", "system:node:", "quilt:node:"];
 
-/// Returns the last change by a user of the object or namespace that `request` names.
+/// Returns the last change that a user has made to the object, or in the namespace, that `request` names.
 pub(super) async fn find(cluster: &TenantCluster, request: &RestoreRequest) -> anyhow::Result<ObjectChange> {
     let namespace = request.namespace.clone().or_else(|| Some("default".into()));
     if request.resource.is_none() {
@@ -43,8 +43,10 @@ pub(super) async fn find(cluster: &TenantCluster, request: &RestoreRequest) -> a
         .hint("check the name and --namespace with quiltd history; for older changes, use --from BACKUP")
 }
 
-/// Returns the newest undoable change that matches `query`. A change by a program with a service account counts only if
-/// no person has changed anything.
+/// Returns the newest undoable change that matches `query`.
+///
+/// An *automatic* change, by a controller, a node or a program with a service account, is chosen only if no person has
+/// changed anything. The exception is the deletion of an object that `query` names, which is chosen whoever made it.
 async fn search(cluster: &TenantCluster, mut query: HistoryQuery) -> anyhow::Result<Option<ObjectChange>> {
     let is_named = query.name.is_some();
     let mut automatic = None;

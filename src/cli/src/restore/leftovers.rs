@@ -1,5 +1,5 @@
-//! Finds what a restore to an earlier point leaves behind: later revisions of a Helm release, and cluster-wide objects
-//! that were written together with the restored namespace.
+//! Finds the *leftovers* that remain when `quiltd restore` returns objects to an earlier point in time: later revisions
+//! of a Helm release, and cluster-wide objects that were written together with the restored namespace.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ const CHANGES_MAX: usize = 1_000;
 /// How many changes a warning names.
 const NAMES_MAX: usize = 5;
 
-/// Returns a warning for each kind of leftover that `plan` has.
+/// Returns a warning for each kind of leftover. `plan` is the server's answer to a dry run of `request`.
 pub(super) async fn find(
     cluster: &TenantCluster,
     request: &RestoreRequest,

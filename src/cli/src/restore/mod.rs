@@ -1,7 +1,8 @@
 //! `quiltd restore`: takes back the last command, goes back to an earlier point, restores one cluster from a backup, or
 //! clones a cluster. This file has the command line and the restore within an existing cluster.
 //!
-//! A *command* in the cluster's history is all the writes of one run of a program, such as kubectl or Helm.
+//! A *command* in the cluster's history is all the writes of one run of a program, such as kubectl or Helm. To *clone*
+//! a cluster is to copy its objects into a new cluster.
 
 mod apply;
 mod clone;

@@ -46,7 +46,7 @@ pub(super) async fn execute(cluster: &TenantCluster, request: &RestoreRequest) -
     done.map_err(|_| Failure::TimedOut(format!("the restore has not ended after {SERVER_TIME:?}")))?
 }
 
-/// Returns the lines of a plan. Without `detail` they have only its notes and counts.
+/// Returns the lines of a plan. Without `detail`, the table of changes is left out.
 pub(super) fn describe(plan: &Restore, detail: Option<Detail>) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(command) = &plan.command {

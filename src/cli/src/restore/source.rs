@@ -1,5 +1,5 @@
-//! Reads the source that `quiltd restore --from` names: a file of `quiltd cluster export`, a backup in a file, or a
-//! scheduled backup.
+//! Reads the source that `quiltd restore --from` names: an *export* (a file of `quiltd cluster export`), a backup in a
+//! file, or a backup that the control plane has taken on its schedule.
 
 use std::fs::File;
 use std::path::Path;
@@ -22,7 +22,8 @@ const EXPORT_BYTES_MAX: usize = 512 << 20;
 const BACKUP_MAGIC: &[u8] = b"QLT";
 
 impl Restore {
-    /// Reads the objects in `from`. `target` is the existing cluster that gets them, or `None` for a clone.
+    /// Reads the objects in `from`. `target` is the existing cluster that gets them, or `None` if `--into` creates a
+    /// new cluster for them.
     pub(super) async fn read_source(&self, from: &Path, target: Option<&Cluster>) -> anyhow::Result<Export> {
         let choose = |all: &[Cluster]| match target {
             Some(target) => find_former_self(all, target),
@@ -81,8 +82,8 @@ fn parse_export(name: &str, text: &str) -> anyhow::Result<Export> {
     serde_json::from_value(list).with_context(|| format!("{name} is not an export"))
 }
 
-/// Adds the objects of an export to the request. Limits the request to what the export covers, so that `prune` deletes
-/// nothing that was merely not exported.
+/// Adds the objects of an export to the request. Limits the request to what the export covers, so that `--prune`
+/// deletes nothing that was merely not exported.
 pub(super) fn add_objects(request: &mut RestoreRequest, export: Export) -> anyhow::Result<()> {
     export.notes.iter().for_each(|note| output::note(&format!("warning: {note}")));
     if request.prune && (export.cluster.is_none() || !export.notes.is_empty()) {

@@ -1,4 +1,5 @@
-//! [`RangeFlags`]: the address ranges of the built-in cluster.
+//! [`RangeFlags`]: the address ranges of the *built-in cluster*, the Kubernetes cluster that every control plane has
+//! from its first start.
 
 use quilt_host::exit::{Failure, hinted};
 use quilt_host::identity::first_start::Ranges;
@@ -32,7 +33,7 @@ impl RangeFlags {
         Ok(ranges)
     }
 
-    /// The flags that were given, as lines of a file with variables.
+    /// The flags that were given, as lines `NAME=VALUE` for a file of environment variables.
     pub(crate) fn format_variables(self) -> String {
         let ranges = [("POD", self.pod_cidr), ("SERVICE", self.service_cidr)].into_iter();
         ranges.filter_map(|(name, range)| Some(format!("QUILTD_{name}_CIDR={}\n", range?))).collect()

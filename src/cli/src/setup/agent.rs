@@ -1,5 +1,9 @@
 //! `quiltd setup agent`: checks this host, writes the agent's configuration and systemd unit, and waits until the node
 //! has joined its cluster.
+//!
+//! The *token* comes from `--join-file`. It has the addresses of the control plane's replicas, the hash of their CA,
+//! and the secret with which a node joins. The *stored node* is the identity in the agent's data directory, if the host
+//! has joined before.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -77,8 +81,8 @@ pub(super) fn set_up(
         confirmed.map_err(anyhow::Error::msg)
     };
 
-    // Refuse a name that differs from the stored node's. The exception is a node that was deleted and now has a token,
-    // which may join again with any name.
+    // Refuse a name that differs from the stored node's. The exception is a node that was deleted from its cluster: if
+    // a token is given, it may join again with any name.
     if let Err(error) = StoredNode::check_name(&agent)
         && (reached.is_none() || confirm().is_ok())
     {

@@ -12,7 +12,8 @@ use quilt_raft::{DISK_RESERVE_BYTES, disk_reserve};
 use super::service::run;
 use crate::client::{block_on, parse_listen};
 
-/// The free space below which setup warns: the Raft log and the disk reserve would leave little room for objects.
+/// The free space below which setup warns: the Raft log and the *reserve*, the space that a replica keeps free, would
+/// leave little room for objects.
 const DISK_BYTES_MIN: u64 = 2 << 30;
 
 /// Checks all addresses that the settings listen on.
@@ -59,8 +60,10 @@ pub(super) fn check_time_server() {
     }
 }
 
-/// Checks whether the address ranges of a new control plane contain a route of this host. A replica works with any
-/// range, so a default range only gets a warning. A range that the user has chosen is refused.
+/// Checks whether the Pod and Service ranges of a new control plane contain a route of this host.
+///
+/// If a range that the user has chosen contains one, it is refused. A default range only gets a warning, because the
+/// replica itself works with any range.
 pub(super) fn check_ranges(ranges: Ranges) -> anyhow::Result<()> {
     for ((flag, range), given) in ranges.or_defaults().into_iter().zip([ranges.pods, ranges.services]) {
         let routes = block_on(async { Ok(quilt_agent::list_routes_into(range.to_string().parse()?).await) })?;

@@ -16,7 +16,8 @@ use serde_json::{Value, json};
 use super::service::write_shared;
 use crate::{Cli, arguments};
 
-/// The IDs of the flags that setup does not store. `--join-file` takes the place of those for joining.
+/// The IDs of the flags that setup does not store. Setup has the flag `--join-file` instead of `--join` and
+/// `--token-file`.
 const NOT_STORED: [&str; 3] = [config::FILE_FLAG, "join", "token_file"];
 
 /// Adds the flags of the command `T` to another command, all as optional ones. Their values are read as [`Settings`].
@@ -91,7 +92,8 @@ impl Draft {
             let data_dir = config::host_path(draft.settings.value("data-dir").unwrap_or_default());
             draft.set_default("data-dir", &data_dir.display().to_string())?;
         }
-        // The data directory is set first, because its file `server.env` overrides the other settings.
+        // The data directory is set first, because the file `server.env` is read from it next. The systemd unit of a
+        // replica takes environment variables from that file, and they override the configuration files.
         if let Some(data_dir) = given.iter().find(|setting| setting.key() == "data-dir") {
             draft.set("data-dir", data_dir.values.clone())?;
         }

@@ -1,5 +1,9 @@
 //! `quiltd setup host`: sets up a replica, a node and a login on one host. The command can be repeated, since each step
 //! detects what an earlier run has done.
+//!
+//! The two *roles* are the replica (`quiltd server`) and the node (`quiltd agent`). A *login* is the stored addresses,
+//! CA and API key with which the command line reaches a control plane. A *setup token* is the line that
+//! `quiltd setup token` prints, with which a host finds a control plane and joins it.
 
 use anyhow::Context;
 use clap::ArgMatches;

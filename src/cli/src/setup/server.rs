@@ -24,8 +24,8 @@ use crate::setup_token::{NewSetupToken, Purpose, SetupToken};
 use crate::{Command, config};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for a replica whose host has lost its former address. Only a replica that is alone can serve at a
-/// new one.
+/// How long to wait for a replica whose host has lost its former address. The wait is short, because only the sole
+/// replica of a control plane can serve at a new address.
 const MOVED_TIMEOUT: Duration = Duration::from_secs(20);
 /// The only directory that the unit may write without a drop-in.
 const STATE_DIRECTORY: &str = "/var/lib/quiltd";
@@ -65,7 +65,8 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
     Ok(())
 }
 
-/// Returns the login with the first admin key. Only the first replica has the file of that key.
+/// Returns the *login* (address, CA and key) for this host's replica, with the admin key that a new control plane
+/// creates. Only the first replica has the file of that key.
 pub(super) fn own_login(settings: &Settings) -> anyhow::Result<StoredLogin> {
     let paths = ReplicaFiles::new(settings.data_dir());
     Ok(StoredLogin { addresses: vec![own_url(settings)?], ca: paths.serving_ca(), token_file: paths.new_admin_key() })
@@ -152,7 +153,8 @@ pub(super) fn start(
     served.map_err(|error| lost.map_or(error, |lost| Failure::Refused(lost).into()))?;
 
     let id = Owner::read(data_dir, false)?.map(|owner| owner.replica.0).unwrap_or_default();
-    // Wait until the replica has advertised its address, so that a login that follows at once learns of it.
+    // Wait until the replica has advertised its address, so that a `quiltd login` that follows at once learns that
+    // address.
     if token.is_some() && !url.starts_with("https://127.0.0.1:") {
         service.wait("clients to find it", options.wait_timeout, || {
             let replicas = probe(&paths, &format!("{url}/readyz"))?;

@@ -57,7 +57,7 @@ impl Service {
         self.program == Path::new(PACKAGED_PROGRAM) && ["/usr/lib", "/lib"].into_iter().any(has_unit)
     }
 
-    /// The text of a unit that `quiltd setup` has not written.
+    /// Returns the text of the service's unit file if that is *foreign*, that is, not written by `quiltd setup`.
     fn read_foreign_unit(&self) -> Option<String> {
         files::read(&self.unit()).ok().filter(|text| !text.starts_with(HEADING))
     }
@@ -86,7 +86,8 @@ impl Service {
         run("systemctl", &["is-active", self.name()]).is_ok()
     }
 
-    /// Writes the unit, unless the package has it, and a drop-in with `lines`. Returns whether either has changed.
+    /// Writes the unit, unless quiltd's Debian package has installed it, and a drop-in with `lines`. Returns whether
+    /// either has changed.
     pub(super) fn write_unit(&self, lines: &str) -> anyhow::Result<bool> {
         let unit = self.unit();
         let is_replaced = self.read_foreign_unit().is_some() || (self.is_packaged() && unit.exists());

@@ -11,7 +11,7 @@ use reqwest::Method;
 use super::TENANTS;
 use crate::listing::cell;
 
-/// The percentage of a limit from which on a warning names the tenant.
+/// A warning names each tenant that uses at least this percentage of a limit.
 const NEARLY_FULL: i128 = 90;
 
 #[derive(Debug, Subcommand)]
@@ -97,7 +97,7 @@ fn size(text: &str) -> Result<i64, String> {
 struct Row {
     name: &'static str,
     used: Option<i64>,
-    /// The limit, or `None` if the replica's release does not have it.
+    /// The limit, or `None` if the replica runs a quiltd release that does not know this limit.
     allowed: Option<i64>,
 }
 

@@ -264,7 +264,7 @@ impl Tenant {
     }
 
     /// Counts what a tenant owns, as a phrase such as ` (1 cluster, 140 objects, 12 pods)`. It is empty if the replica
-    /// has not counted.
+    /// reports no usage for the tenant.
     fn count_owned(&self, id: &str) -> anyhow::Result<String> {
         let Tenants { tenants, .. } = self.connection.get(TENANTS)?;
         let usage = tenants.iter().find(|tenant| tenant.tenant_id == id).and_then(|tenant| tenant.usage);

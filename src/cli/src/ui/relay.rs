@@ -1,6 +1,8 @@
-//! [`Relay`]: the server of `quiltd ui`. It passes plain HTTP on loopback to a replica that is ready. Every user of the
-//! host can connect, so the relay adds the API key of the user who started it only to a login request that has a valid
-//! one-time code.
+//! [`Relay`]: the server of `quiltd ui`. It passes a browser's plain HTTP requests on loopback, for the web console, to
+//! a replica that is ready.
+//!
+//! Every user of the host can connect, so the relay adds the API key of the user who started it only to a login request
+//! that has a valid one-time *code*. Each link that `quiltd ui` prints has a new code.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -34,12 +36,12 @@ const NOT_PASSED_ON: [&str; 8] =
 pub(crate) struct Relay {
     replicas: Replicas,
     key: Option<String>,
-    /// The digests of unused codes, and when they were made.
+    /// The SHA-256 digests of unused codes, and when they were made.
     codes: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Relay {
-    /// The client of `replicas` has to use HTTP/1.1, for WebSockets.
+    /// The HTTP client of `replicas` has to use HTTP/1.1, for WebSockets.
     pub(crate) fn new(replicas: Replicas, key: Option<String>) -> Arc<Self> {
         Arc::new(Self { replicas, key, codes: Mutex::default() })
     }

@@ -1,5 +1,6 @@
-//! `quiltd workload`: creates, changes, lists and deletes the *workloads* of a tenant's cluster. A workload runs the
-//! same container on several nodes.
+//! `quiltd workload`: creates, changes, lists and deletes the *workloads* of a tenant's cluster.
+//!
+//! A workload runs the same container on several nodes. Each of its replicas is a *placement*.
 
 mod spec;
 

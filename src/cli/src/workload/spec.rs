@@ -1,5 +1,7 @@
-//! [`SpecFlags`]: the spec of a workload, from flags and a file. It stays JSON: the server checks the types in the file,
-//! and an update is a merge patch.
+//! [`SpecFlags`]: builds the spec of a *workload*, which runs the same container on several nodes, from flags and a
+//! file.
+//!
+//! The spec stays untyped JSON, because the server checks the types in the file, and an update is a merge patch.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,7 @@
 //! [`Cluster`]: the cached objects of one cluster, with indexes by owner, node, label and kind.
+//!
+//! The cache is what controllers read. It has only a few fields of each object. A *definition* is a
+//! `CustomResourceDefinition`.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -349,8 +352,8 @@ fn remove_from_index<K: Borrow<Q> + Hash + Eq, Q: Hash + Eq + ?Sized>(
     }
 }
 
-/// Returns the lowest possible key under a prefix. A key has five parts, each ended by a zero byte, and the missing
-/// parts are empty.
+/// Returns the lowest possible key under a prefix. A key has five parts (cluster, group, resource, namespace and name),
+/// each ended by a zero byte, and the missing parts are empty.
 fn lowest_key(prefix: &Bytes) -> Bytes {
     let parts = prefix.iter().filter(|byte| **byte == 0).count();
     let mut bytes = prefix.to_vec();

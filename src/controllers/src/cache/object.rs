@@ -22,7 +22,7 @@ pub struct Object {
     /// The metadata. For a Pod or a Node, this is the same allocation as the `Summary` in `facts`.
     summary: Arc<Summary<dyn Debug + Send + Sync>>,
     pub facts: Facts,
-    /// The size of the whole object.
+    /// The size of the whole stored object, in bytes.
     pub(crate) stored_bytes: usize,
     /// Whether the object is a Pod whose text mentions the condition `DisruptionTarget`.
     pub(crate) may_be_disrupted: bool,
@@ -161,7 +161,7 @@ impl Object {
     }
 
     /// Saves memory by sharing the parts of the metadata that are equal in `other`. Does nothing for Pods and Nodes,
-    /// whose `Summary` is shared already.
+    /// whose `Summary` is already shared with other parts of the process.
     pub(crate) fn share(&mut self, other: &Self) {
         if let Some(summary) = Arc::get_mut(&mut self.summary) {
             summary.meta.share(other);

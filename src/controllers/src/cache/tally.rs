@@ -3,6 +3,8 @@
 //!
 //! A tally is derived from the cached objects alone. A controller that finds no tally, as after a change of the leader,
 //! builds it by passing each Pod to `Tally::note`, which also handles the later changes.
+//!
+//! `Tallies` also tracks the objects whose deletion waits for garbage collection, and the Pods whose Node is missing.
 
 mod orphans;
 
@@ -33,7 +35,7 @@ pub(crate) trait Tally: Any + Send {
     fn note(&mut self, pod: &Object, is_ready: bool, by: isize);
 }
 
-/// The tallies of one cluster, each under the key of the object that it is for.
+/// The tallies of one cluster, each under the key of the object whose Pods it counts.
 #[derive(Default)]
 pub(crate) struct Tallies(Mutex<Kept>);
 
@@ -104,7 +106,7 @@ impl Tallies {
         self.0.lock().finalizing.get(uid).into_iter().flatten().cloned().collect()
     }
 
-    /// Returns since when the Node of a Pod is missing. The first call for a Pod starts that time.
+    /// Returns since when the Node of a Pod is missing. The first call for a Pod records `now_ms` as that time.
     pub(crate) fn note_orphan(&self, pod: &Key, now_ms: u64) -> NodeAbsence {
         self.0.lock().orphans.note_pod(pod, now_ms)
     }

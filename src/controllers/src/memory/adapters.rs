@@ -22,7 +22,8 @@ const ASKED_MAX: usize = 32;
 const QUEUED_BYTES_MAX: usize = 256 << 10;
 /// The memory for the answers of one API to one cluster. Reading further metrics fails while it is used up.
 const KEPT_BYTES_MAX: usize = 24 << 20;
-/// The part of that memory that only small answers get, so that one autoscaler with large answers does not stop the others.
+/// The part of `KEPT_BYTES_MAX` that only small answers get, so that one autoscaler with large answers does not stop
+/// the others.
 const RESERVED_BYTES: usize = 8 << 20;
 /// A small answer has the values of about 200 Pods at most.
 const SMALL_BYTES_MAX: usize = 16 << 10;
@@ -48,7 +49,8 @@ pub struct Adapters {
 /// The requests to one API, and their answers. Times are cluster time, the clock that leaders stamp on log entries.
 #[derive(Default)]
 struct Requests {
-    /// The paths in `queued` and in `asked`, each with the last time at which an autoscaler has asked for it.
+    /// The paths in `queued` (not sent yet) and in `asked` (sent), each with the last time at which an autoscaler has
+    /// asked for it.
     pending: HashMap<String, u64>,
     queued: VecDeque<String>,
     queued_bytes: usize,

@@ -110,8 +110,8 @@ impl Heartbeats {
         if table.leads_since_ms.is_some() { Ok(table) } else { Err(HeartbeatError::NotLeading) }
     }
 
-    /// Notes that this replica has become leader. Unless it has led before or has a copy, every node has its full
-    /// timeout from `cluster_ms` on.
+    /// Notes that this replica has become leader. Unless it has led before or has a copy of the table, every node has
+    /// its full timeout from `cluster_ms` on.
     pub fn gained(&self, cluster_ms: u64) {
         let mut table = self.table.lock();
         table.leads_since_ms = Some(cluster_ms);
@@ -195,8 +195,8 @@ impl Heartbeats {
         Some(table.served_ms(table.alive_ms(cluster, node)?, cluster_ms))
     }
 
-    /// Returns the silence of a node like [`Heartbeats::silence_ms`], but only since all nodes of the cluster were last
-    /// silent together.
+    /// Works like [`Heartbeats::silence_ms`], but counts only the time since the last outage in which no node of the
+    /// cluster was heard. Returns 0 while this replica does not lead.
     pub(crate) fn own_silence_ms(&self, cluster: &str, node: &str, timeout_ms: u64, cluster_ms: u64) -> u64 {
         let table = self.table.lock();
         let Some(alive_ms) = table.alive_ms(cluster, node) else { return 0 };
@@ -242,7 +242,7 @@ impl Heartbeats {
         table.usage.forget(cluster, node);
     }
 
-    /// Forgets all nodes of a cluster that is no longer served.
+    /// Forgets all nodes of a cluster whose controllers no longer run.
     pub fn forget_cluster(&self, cluster: &str) {
         let mut table = self.table.lock();
         table.nodes.retain(|(of, _), _| of != cluster);
@@ -250,7 +250,8 @@ impl Heartbeats {
         table.usage.forget_cluster(cluster);
     }
 
-    /// Answers a request of any replica, this one included.
+    /// Answers a request of any replica, this one included: records the heartbeats and the usage in it, and returns the
+    /// time of the last heartbeat of each node in `request.last`.
     ///
     /// # Errors
     /// See [`HeartbeatError`].

@@ -1,6 +1,7 @@
-//! The times in which a missing heartbeat says nothing about a single node: those in which the control plane did not
-//! serve ([`Uptime`]), and those in which it heard no node of a cluster at all ([`Silences`]). All times are cluster
-//! time, the clock that leaders stamp on log entries.
+//! The times in which a missing heartbeat does not count towards a node's timeout: those in which the control plane did
+//! not serve ([`Uptime`]), and those in which it heard no node of a cluster at all ([`Silences`]).
+//!
+//! All times are cluster time, the clock that leaders stamp on log entries.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -90,9 +91,10 @@ impl Silences {
     /// Returns the time from which a node's silence counts as its own fault. That is its last heartbeat, `alive_ms`, or
     /// the end of a later silence of all nodes.
     ///
-    /// A silence of all nodes counts if it has lasted for the timeout. Half of the timeout is enough if it began at
-    /// about the same time as the node's own silence. Other short silences do not count, because in a cluster of two
-    /// nodes they could be the usual time between the heartbeats of the other node.
+    /// A silence of all nodes counts if it has lasted for `timeout_ms`, the time after which a silent node is
+    /// considered lost. Half of the timeout is enough if that silence began at most half a timeout after `alive_ms`.
+    /// Other short silences do not count, because in a cluster of two nodes they could be the usual time between the
+    /// heartbeats of the other node.
     pub(crate) fn own_since_ms(&self, alive_ms: u64, timeout_ms: u64, now_ms: u64) -> u64 {
         let counts = |period: &&Range<u64>| {
             let began_together = period.start <= alive_ms + timeout_ms / 2;

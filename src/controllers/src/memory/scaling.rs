@@ -30,7 +30,8 @@ pub(crate) struct History {
     recommended: BTreeMap<i64, u64>,
     /// How many replicas were added at what time, negative if they were removed.
     changes: Vec<(u64, i64)>,
-    /// When the last *evaluation* of the metrics has ended, and the autoscaler's spec at that time, as text.
+    /// When the last *evaluation* (one attempt to read all of the autoscaler's metrics) has ended, and the autoscaler's
+    /// spec at that time, as text.
     pub(crate) evaluated: Option<(u64, String)>,
     /// Since when an evaluation has been waiting for an *adapter* (a server of custom or external metrics), and for
     /// which spec.
@@ -39,7 +40,7 @@ pub(crate) struct History {
     pub(crate) timed_out_ms: Option<u64>,
     /// The replicas of the target at the last evaluation, unless the autoscaler has changed them since.
     pub(crate) replicas: Option<i64>,
-    /// When that number of replicas was first seen.
+    /// When the number in `replicas` was first seen.
     pub(crate) scaled_ms: u64,
     /// The selector of the target's Pods.
     pub(crate) selector: Option<LabelSelector>,

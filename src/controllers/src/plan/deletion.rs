@@ -1,6 +1,10 @@
 //! Deletes objects as the API does: Pods with their grace period, objects with finalizers by setting their deletion
-//! timestamp, the rest at once. The deletions are added to a *plan*, the transaction that one reconcile returns. Each
-//! goes through admission as soon as it is added, and a refusal is returned to the caller.
+//! timestamp, the rest at once.
+//!
+//! The deletions are added to a *plan*, the transaction that one reconcile returns.
+//!
+//! The functions that return a `Refusal` run admission on the deletion at once. The writes of `remove` and
+//! `remove_finalizer` are admitted later, with the plan's other writes.
 
 use quilt_objects::rules::system_objects::SYSTEM_NAMESPACES;
 use quilt_objects::rules::system_objects::addresses::IP_ADDRESSES;

@@ -56,13 +56,13 @@ pub struct Plan {
     pub relies_on: Vec<(Key, Revision)>,
     /// Events to record once the writes are applied.
     pub events: Vec<PendingEvent>,
-    /// When to reconcile this key again even if nothing changes.
+    /// When to reconcile the same object again even if nothing changes.
     pub requeue_at: Option<Timestamp>,
     /// The change of an autoscaler's in-memory history, which takes effect once the writes are applied.
     pub(crate) scaling: Option<HistoryChange>,
     /// More is left to do than fits into one plan: reconcile again as soon as the cache shows the writes.
     pub more: bool,
-    /// The writes only update counts in a status. The runtime may merge several such plans for one key into one.
+    /// The writes only update counts in a status. The runtime may merge several such plans for one object into one.
     pub can_wait: bool,
     /// Why the plan does not create all that it should: admission has refused an object.
     pub refusal: Option<String>,
@@ -84,8 +84,8 @@ pub(crate) struct Size {
     pub(crate) bytes: usize,
     /// The approximate size of the removed objects. It does not count against the tenant's limit on the rate of writes.
     deleted_bytes: usize,
-    /// How long the tenant's next plan with large objects waits at least, because of the size of this plan's new
-    /// objects.
+    /// The least time that the tenant's next plan with large objects has to wait. It grows with the size of this plan's
+    /// new objects, and limits how fast a tenant creates large objects.
     pub(crate) pause: Duration,
 }
 
@@ -104,9 +104,9 @@ pub enum Write {
     Update(StoredObject),
     /// Removes the version `at`.
     Delete { key: Key, at: Revision },
-    /// Allocates a service address to the object of the next write, unless it is taken.
+    /// Allocates a Service's address to the object of the next write. The plan is rejected if the address is taken.
     Claim { key: Key, holder: Value },
-    /// Releases a service address that the object of the previous write held.
+    /// Releases a Service's address or node port that the object of the previous write held.
     Free { key: Key },
 }
 
@@ -159,7 +159,7 @@ impl Plan {
         self.events.push(PendingEvent { regarding, kind, reason, message });
     }
 
-    /// Reconciles the key again at `at`, or at the earliest of several such times.
+    /// Reconciles the same object again at `at`, or at the earliest of several such times.
     pub fn requeue(&mut self, at: Timestamp) {
         self.requeue_at = Some(self.requeue_at.map_or(at, |known| known.min(at)));
     }

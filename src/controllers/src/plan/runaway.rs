@@ -13,7 +13,8 @@
 //! refused, with a message that names the cause. The owner still deletes Pods and writes its status. The counts are in
 //! the leader's memory, so a new leader begins at zero.
 //!
-//! A *plan* is the transaction that one reconcile returns, and *work* is a controller with the key of an owner.
+//! A *plan* is the transaction that one reconcile returns, and a `Work` names one reconcile: it is the pair of a
+//! controller and the key of an owner. To *propose* a plan is to submit it to Raft.
 
 use std::collections::HashMap;
 
@@ -139,7 +140,7 @@ impl Runaways {
         }
     }
 
-    /// Notes that the last proposal of this work is applied.
+    /// Notes that the last plan that was proposed for `work` has been applied.
     pub(crate) fn note_success(&mut self, work: &Work, now_ms: u64) {
         if let Some(owner) = self.owners.get_mut(work)
             && let Some(cause) = owner.proposed.take()
@@ -148,8 +149,8 @@ impl Runaways {
         }
     }
 
-    /// Notes the change of a watched Pod. Losing the Pod is a setback, and its start lowers the count of setbacks by
-    /// one.
+    /// Notes the change of a watched Pod. Losing the Pod is a setback. A Pod that gets to run lowers the count of
+    /// setbacks by one.
     pub(crate) fn note_change(&mut self, cluster: &Cluster, change: &Change, now_ms: impl FnOnce() -> u64) {
         let Some(work) = self.watched.get(&change.key).cloned() else { return };
         let Some(pod) = change.versions().last() else { return };

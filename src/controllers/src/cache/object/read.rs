@@ -1,4 +1,4 @@
-//! Reads an [`Object`] from its stored bytes.
+//! Reads an [`Object`], the few fields of a Kubernetes object that controllers cache, from the object's stored JSON.
 
 use std::sync::Arc;
 

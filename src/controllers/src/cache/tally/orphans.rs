@@ -1,6 +1,7 @@
-//! [`Orphans`]: the Pods whose Node does not exist, and since when. The leader removes such Pods after a while. A
-//! replica that has not seen the deletion of the Node starts that time when it first finds the Node missing, so it only
-//! removes the Pods later.
+//! [`Orphans`]: the Pods whose Node does not exist, and since when.
+//!
+//! The leader removes such Pods once their Node has been missing for a while. It counts that time from when it first
+//! finds the Node missing, so a change of the leader can only delay the removal.
 
 use std::collections::HashMap;
 

@@ -1,11 +1,12 @@
-//! Keeps a follower's copy of the leader's table of heartbeats: the follower asks for the records that have changed
-//! since it last asked.
+//! Keeps a follower's copy of the leader's table of node heartbeats up to date: the follower asks for the records that
+//! have changed since it last asked.
 //!
 //! Only the leader's *uptime*, the time in which it could receive heartbeats, counts towards the timeout of a node. A
 //! copy includes the uptime only up to when the copy was made. So a follower that becomes leader with an old copy does
 //! not count the time since then, whose heartbeats it has missed, towards any node's timeout.
 //!
-//! Replicas of two releases exchange these types as JSON, so fields may only be added.
+//! During a rolling upgrade, replicas that run different quiltd releases exchange these types as JSON, so fields may
+//! only be added.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ const WHOLE_EVERY_MS: u64 = 600_000;
 /// A follower's request, which says which version of the table it has. The default asks for the whole table.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CopyRequest {
-    /// Identifies the leadership that `version` belongs to.
+    /// When the leader that gave out `version` was elected. A version is valid only within that leadership.
     leads_since_ms: Option<u64>,
     version: u64,
     /// When the follower last got the whole table.

@@ -21,7 +21,7 @@ pub(super) struct ControllerHost<'a> {
     pub(super) quotas: &'a [Arc<StoredObject>],
 }
 
-/// Why the chain has not admitted an object.
+/// Why the chain has not admitted an object. `Unanswered` means that a webhook's answer is still missing.
 pub(super) enum Stop {
     Refused(Refusal),
     Unanswered,

@@ -38,7 +38,8 @@ const REVIEW_RETRY_SECS: u64 = 5;
 const RETRIED_PER_SEC: u64 = 50;
 /// The longest wait for a retry, however many refused writes the cluster has.
 const RETRY_SECS_MAX: u64 = 60;
-/// A plan is full after this many refused writes, or after refused objects of this size.
+/// A plan is *full*, so that the controller adds no more writes to it, after this many refused writes, or once the
+/// refused objects reach `REFUSED_BYTES_MAX`.
 const REFUSED_MAX: usize = 1_000;
 const REFUSED_BYTES_MAX: usize = 8 << 20;
 
@@ -146,8 +147,8 @@ impl Plan {
         }
     }
 
-    /// Admits the writes since the start of the group. If one is refused, also in an inner group, all writes and Events of
-    /// the group are taken out of the plan, and the key is reconciled again later.
+    /// Admits the writes since the start of the group. If one is refused, also in an inner group, all writes and Events
+    /// of the group are taken out of the plan, and the reconcile is repeated later.
     ///
     /// # Errors
     /// State could not be read.
@@ -287,8 +288,8 @@ impl Plan {
         let quotas = std::mem::take(&mut self.decisions.quotas);
         self.writes.extend(quotas.into_iter().map(|quota| Write::Update(Arc::unwrap_or_clone(quota))));
 
-        // Admission has left no write in this plan. Do not ask for another plan at once, because the same writes would
-        // be refused or dropped again.
+        // Admission has left no write in this plan. Do not ask for another reconcile at once, because the same writes
+        // would be refused or dropped again.
         if self.writes.is_empty() && (self.has_refusals() || !self.decisions.dropped.is_empty()) {
             self.more = false;
         }

@@ -1,5 +1,8 @@
-//! Finds the mutations of webhooks and policies that keep a controller from ever finishing its work: those that undo an
-//! update, and those that *estrange* a new object, so that its owner does not recognize it and creates another.
+//! Finds the *mutations* (changes that admission webhooks and policies make to an object) that keep a controller from
+//! ever finishing its work.
+//!
+//! Such a mutation either undoes an update, or *estranges* a new object: the object's owner does not recognize it, and
+//! creates another.
 
 use bytes::Bytes;
 use quilt_objects::codec::record::put;
@@ -46,7 +49,7 @@ pub(super) fn has_same_content(one: &Value, other: &Value) -> bool {
         && field::equal_except(field::at(one, &["metadata"]), field::at(other, &["metadata"]), &BOOKKEEPING)
 }
 
-/// Whether `admitted` has none of the changes that lead from `old` to `planned`.
+/// Whether `admitted`, the object after its mutations, has none of the controller's changes from `old` to `planned`.
 pub(super) fn undoes_all_changes(old: &Value, planned: &Value, admitted: &Value) -> bool {
     if old == planned {
         return true;
@@ -70,16 +73,16 @@ pub(super) fn undoes_all_changes(old: &Value, planned: &Value, admitted: &Value)
     }
 }
 
-/// Compares a new object as its controller has planned it with the admitted object, which the controller would read
-/// back.
+/// Returns the change that estranges a new object, if any. `planned` is the object as its controller has built it, and
+/// `admitted` is the object after its mutations.
 pub(super) fn find_estranging_change(
     view: &View<'_>,
     key: &Key,
     planned: &Value,
     admitted: &Value,
 ) -> Result<Option<EstrangingChange>, LoadError> {
-    // Check only the resources with generated names. An owner finds an object with a fixed name, such as a claim, by
-    // that name, whatever a mutation has changed.
+    // Check only the resources with generated names. An owner finds an object with a fixed name, such as a
+    // PersistentVolumeClaim, by that name, whatever a mutation has changed.
     let resource = key.parts().resource;
     if !matches!(resource, "pods" | "replicasets" | "endpointslices") {
         return Ok(None);

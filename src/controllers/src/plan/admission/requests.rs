@@ -1,8 +1,8 @@
 //! [`Requests`]: runs admission for one write of a *plan* (the transaction that a reconcile has decided on), in the
 //! form of the requests that a controller of Kubernetes would send for that write.
 //!
-//! A plan stores a whole object at once. Webhooks and policies expect up to three requests for that: an update, an update of
-//! the status, and a deletion.
+//! A plan stores a whole object at once. Webhooks and policies expect up to three requests for that: an update, an
+//! update of the status, and a deletion. A *mutation* is a change that a webhook or a policy makes to the object.
 
 use std::sync::Arc;
 
@@ -307,7 +307,8 @@ impl Requests<'_> {
         self.conclude(outcome.map(|_| Vec::new()))
     }
 
-    /// Runs the admission chain, which completes the object in `value`. Returns the quotas that are charged for it.
+    /// Runs the admission chain, which completes the object in `value`. Returns the ResourceQuotas to whose usage the
+    /// object was added.
     fn run_chain(
         &self,
         reviews: &Reviews,
@@ -349,6 +350,9 @@ impl Requests<'_> {
     }
 
     /// Notes the outcome of a request, and returns whether the request counts as allowed.
+    ///
+    /// A request that a webhook has not answered yet counts as allowed, because the plan is then discarded, and the
+    /// reconcile runs again with the answer. In the last of these rounds, such a request is refused instead.
     fn conclude(&mut self, outcome: Result<Vec<StoredObject>, Stop>) -> Result<bool, LoadError> {
         let decisions = &mut *self.decisions;
         match outcome {

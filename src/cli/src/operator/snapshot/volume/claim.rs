@@ -1,4 +1,5 @@
-//! [`Claim`]: the name of a PersistentVolumeClaim, which need not exist.
+//! [`Claim`]: the namespace and name of a PersistentVolumeClaim (*claim*), which need not exist. Also has small
+//! functions that the commands of `quiltd backup volume` share.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! `quiltd restore --into --with-data`: lets each claim of a cloned cluster begin with a backup of its original.
+//! `quiltd restore --into --with-data`: the command copies a cluster's objects into a new cluster, the *clone*. This
+//! file chooses the backups that fill the clone's PersistentVolumeClaims (*claims*).
 
 use std::collections::BTreeMap;
 
@@ -19,8 +20,8 @@ use crate::scope::TenantCluster;
 pub(crate) struct DataSource {
     /// The ID of the original cluster.
     cluster: String,
-    /// The time of each claim's last backup in the cloned state, in Unix seconds. `None` if the present state is
-    /// cloned.
+    /// The time of each claim's last backup in the cloned state, or of its creation if it had none, in Unix seconds.
+    /// `None` if the present state is cloned.
     limits: Option<BTreeMap<Claim, u64>>,
 }
 
@@ -48,8 +49,10 @@ impl DataSource {
         Self { cluster: cluster.to_owned(), limits: Some(limits) }
     }
 
-    /// Arranges for each claim of `target` that its first volume is filled from a backup of the original claim with the
-    /// same name. `target` has no nodes yet. Returns lines for the user about each claim.
+    /// Arranges that the first volume of each claim in `target` is filled from a backup of the original claim with the
+    /// same name.
+    ///
+    /// `target` is the clone, which has no nodes yet. Returns lines for the user about each claim.
     pub(crate) async fn take_along(
         &self,
         connection: &Connection,

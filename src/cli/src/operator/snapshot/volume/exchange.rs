@@ -36,7 +36,8 @@ const NEXT_POD_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) enum Data {
     Backup(VolumeBackup),
     Empty,
-    /// A PersistentVolume without a claim. It is created first if it does not exist.
+    /// A PersistentVolume without a claim, whose data is on a node already. The object is created first if it does not
+    /// exist.
     Volume(Value),
 }
 

@@ -12,8 +12,8 @@ use super::claim::Claim;
 use super::staging::round_up_size;
 use crate::scope::{TenantCluster, is_missing};
 
-/// Writes the order that the next volume of `claim` begins with `backup`. `source` names the backup's cluster if that
-/// is another one.
+/// Writes the order that the next volume of `claim` begins with `backup`. `source` is the ID of the backup's cluster,
+/// if the backup was not taken in `cluster`.
 pub(super) async fn order_backup(
     cluster: &TenantCluster,
     claim: &Claim,
@@ -40,8 +40,8 @@ pub(super) async fn cancel_order(cluster: &TenantCluster, claim: &Claim) -> anyh
         .await
 }
 
-/// Returns a new claim for a backup. It copies the spec of `original`, the claim that the backup was taken of, if that
-/// exists.
+/// Returns a new claim for a backup. It copies the spec of `original`, an existing claim such as the one that the
+/// backup was taken of. Without `original`, it requests the backup's size.
 pub(super) fn build_claim(claim: &Claim, original: Option<&Value>, backup: &VolumeBackup) -> Value {
     let size = round_up_size(backup.bytes.unwrap_or(0));
     let plain = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});

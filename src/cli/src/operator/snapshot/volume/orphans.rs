@@ -32,8 +32,9 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
 /// List, adopt or remove data on nodes that no claim has and that nothing deletes.
 ///
 /// These are directories that the control plane does not know, and released volumes with the policy Retain. Both appear
-/// after a restore of the control plane. It does not know volumes that were created after its backup. It also retains
-/// volumes that were being deleted at the backup, because their deletion may have been undone later.
+/// after the control plane is restored from a backup. The restored control plane does not know the volumes that were
+/// created after that backup. It also retains the volumes that were being deleted at the time of the backup, because
+/// their deletion may have been undone later.
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -83,7 +84,7 @@ struct NamedOrphan {
 struct Orphan {
     name: String,
     node: String,
-    /// The claim that the orphan has had, as `NAMESPACE/NAME`.
+    /// The claim that the orphan once belonged to, as `NAMESPACE/NAME`.
     claim: Option<String>,
     bytes: Option<u64>,
     /// When its files have last changed or its claim has left it, in Unix seconds.

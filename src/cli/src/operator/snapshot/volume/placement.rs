@@ -25,7 +25,7 @@ use super::state::{ClusterState, has_owner, list_claims, node_of};
 /// The name of the cluster in the keys of the scheduler's copy. Any name would do.
 const CLUSTER: &str = "copy";
 
-/// Claims that get other data, each with the node that it has to be on, if any.
+/// The claims that are being restored, each with the node that it has to be on, if any.
 pub(super) type RequiredNodes = BTreeMap<Claim, Option<String>>;
 
 /// Returns the node of each claim, or why a Pod could not start again.
@@ -107,7 +107,8 @@ fn explain_refusal(state: &ClusterState, claims: &BTreeSet<Claim>, pod: &Value, 
     quilt_host::exit::hinted(failure, hint)
 }
 
-/// Returns the claims that have to be on one node because Pods share them, each set with a Pod that stands for those Pods.
+/// Groups the claims that have to be on one node because the same Pods use them. Each group comes with one model Pod,
+/// which names the claims of all those Pods.
 fn group_claims(state: &ClusterState, required_nodes: &RequiredNodes) -> Vec<(BTreeSet<Claim>, Value)> {
     let mut groups = Vec::new();
     let mut ungrouped = BTreeSet::from_iter(required_nodes.keys().cloned());
@@ -172,7 +173,8 @@ fn build_snapshot(state: &ClusterState) -> anyhow::Result<Snapshot> {
 
     for (name, object) in &state.nodes {
         let mut node = Node::read(&build_key("nodes", object)?, &build_record(object))?;
-        // Treat nodes that run a kubelet as cordoned, because only Quilt's agent can fill a volume from a backup.
+        // Treat nodes that are not ready or that run a kubelet as cordoned. Only quiltd's own node agent can fill a
+        // volume from a backup.
         node.cordoned |= !node.labels.contains_key(AGENT) || !state.is_node_ready(name);
         snapshot.put_node(node);
     }

@@ -1,5 +1,5 @@
-//! `quiltd backup volume undelete` and `erase`: bring back deleted backups of claims, or remove backups from the bucket
-//! for good.
+//! `quiltd backup volume undelete` and `erase`: bring back deleted backups of PersistentVolumeClaims, or remove backups
+//! for good from the bucket that stores them.
 
 use clap::builder::PossibleValuesParser;
 use quilt_api_types::volume_backups::{BackupSet, ChangedBackups, EraseBackups, UndeleteBackups};
@@ -40,8 +40,8 @@ impl Claims {
         }
     }
 
-    /// Posts `request` to `route` below the cluster's volume backups. A replica of release 0.4.0 lacks these routes, and
-    /// the error then says to upgrade.
+    /// Posts `request` to `route`, which is relative to the API path of the cluster's volume backups. A replica of
+    /// quiltd 0.4.0 lacks these routes, and the error then says to upgrade.
     async fn send(
         &self,
         connection: &Connection,
@@ -55,8 +55,8 @@ impl Claims {
             answer => return answer,
         };
 
-        // A missing route and a missing cluster both answer 404. Release 0.4.0 is recognised by its list of backups,
-        // which lacks the field `epoch`.
+        // A missing route and a missing cluster both answer 404. A replica of quiltd 0.4.0 is recognised by its list of
+        // backups, which lacks the field `epoch`.
         let namespace = self.namespace();
         let query = [("namespace", namespace.as_deref()), ("claim", self.claim.as_deref())];
         match list_backups(connection, cluster, &query).await {

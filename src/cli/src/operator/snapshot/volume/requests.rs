@@ -1,4 +1,4 @@
-//! Requests for Kubernetes objects, as the commands about volumes send them.
+//! The requests with which the commands of `quiltd backup volume` read, write and delete Kubernetes objects.
 
 use quilt_values::{condition, field};
 use reqwest::Method;

@@ -259,16 +259,19 @@ impl BackupReader<'_> {
         let listed =
             list_backups(self.connection, &self.cluster.id, &[("namespace", Some(namespace)), ("claim", claim)])
                 .await?;
-        // Release 0.4.0, which is too old for this command, is recognised by the missing field `epoch`.
+        // A replica of quiltd 0.4.0 is too old for this command. It is recognised by its list of backups, which lacks
+        // the field `epoch`.
         if listed.epoch.is_none() {
             return refuse_earlier_release();
         }
         Ok(listed.backups)
     }
 
-    /// Prints the warnings, and returns the backup. If the backup is from an earlier namespace with the same name, a
-    /// node needs a *grant*, a permission from the control plane, to read it. The backup is then returned with that
-    /// grant, which only a user with the role `owner` gets.
+    /// Prints the warnings, and returns the backup.
+    ///
+    /// A backup may be from a deleted namespace whose name a new namespace has now. A node then needs a *grant*, a
+    /// permission from the control plane, to read it. Such a backup is listed again with the query parameter `into`,
+    /// which asks for the grant, and is returned with it. Only a user with the role `owner` gets a grant.
     async fn accept(self, BackupChoice { backup, warnings }: BackupChoice<'_>) -> anyhow::Result<VolumeBackup> {
         let claim = Claim::new(&backup.namespace, &backup.claim);
         warnings.iter().for_each(|warning| output::note(&format!("warning: {claim}: {warning}")));

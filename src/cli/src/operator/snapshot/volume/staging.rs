@@ -36,7 +36,8 @@ const GIB: u64 = 1 << 30;
 pub(super) struct NewVolume {
     claim: Claim,
     node: String,
-    /// The uid that the claim gets with this volume.
+    /// A random uid, which the claim gets with this volume. It is also part of the names of the volume and the
+    /// stand-in.
     uid: String,
     /// The PersistentVolume as it is when the claim gets it.
     manifest: Value,
@@ -54,7 +55,7 @@ pub(super) fn round_up_size(bytes: u64) -> String {
     format!("{}Gi", bytes.div_ceil(GIB).max(1))
 }
 
-/// Returns a volume for the directory `handle` of a node, as the provisioner would make it for `claim`.
+/// Returns a volume for the directory with the name `handle` on `node`, as the provisioner would make it for `claim`.
 pub(super) fn build_volume(state: &ClusterState, claim: &Claim, node: &str, handle: &str, bytes: u64) -> Value {
     let object = state.claims.get(claim);
     let class = state.find_class(object);
@@ -215,8 +216,10 @@ impl NewVolume {
         }
     }
 
-    /// Asks the node of the original claim to verify its backups. Otherwise the list and the status would call the
-    /// damaged backup good until the next verification. A claim that is gone has no node that could verify.
+    /// Asks the node of the original claim to verify its backups.
+    ///
+    /// Otherwise `quiltd backup volume list` and `quiltd status` would call the damaged backup good until the next
+    /// verification. A claim that is gone has no node that could verify.
     async fn request_verification(&self, cluster: &TenantCluster) {
         let Some(VolumeSource { namespace: Some(namespace), claim: Some(name), grant: None, .. }) = &self.source else {
             return;
@@ -238,7 +241,7 @@ impl NewVolume {
         }
     }
 
-    /// Reserves the volume for its claim.
+    /// Reserves the volume for its claim: a filled volume is taken from the stand-in, and an empty one is created now.
     pub(super) async fn reserve(&self, cluster: &TenantCluster) -> anyhow::Result<()> {
         if self.source.is_none() {
             return cluster.write_object(&Method::POST, VOLUMES, &self.manifest).await.map(drop);

@@ -1,5 +1,7 @@
 //! [`ClusterState`]: the objects that decide on which node the data of a PersistentVolumeClaim (*claim*) can be, read
 //! once to plan a restore.
+//!
+//! A *local* volume is a directory on a node that runs quiltd's agent. Its *handle* is the name of that directory.
 
 use std::collections::BTreeMap;
 
@@ -68,7 +70,7 @@ impl ClusterState {
         node.is_some_and(|node| Orphans::read(node).missing.iter().any(|name| name == name_of(volume)))
     }
 
-    /// Whether a claim has a directory that no Pod can reach.
+    /// Whether no Pod can reach the directory of a claim, because its node is not ready or lacks the directory.
     pub(super) fn has_lost_data(&self, claim: &Claim) -> bool {
         self.find_node(claim).is_some_and(|node| !self.is_node_ready(&node))
             || self.find_volume(claim).is_some_and(|volume| self.lacks_directory(volume))
@@ -84,7 +86,7 @@ impl ClusterState {
         joined_at > self.find_volume(claim).and_then(read_creation) && !is_used
     }
 
-    /// Returns the class that a claim has, or would get.
+    /// Returns the StorageClass that a claim has, or would get.
     pub(super) fn find_class(&self, claim: Option<&Value>) -> Option<&Value> {
         let stored = |class: &Value| {
             let key = quilt_proto::Key::new("", "", "storageclasses", "", name_of(class)).ok()?;
@@ -95,7 +97,7 @@ impl ClusterState {
         self.classes.iter().find(|class| name_of(class) == name)
     }
 
-    /// Whether a claim has a directory of an agent, or would get one.
+    /// Whether a claim has a local volume, or would get one.
     pub(super) fn is_local(&self, claim: &Claim) -> bool {
         match self.find_volume(claim) {
             Some(volume) => locate_directory(volume).is_some(),
@@ -133,7 +135,7 @@ impl ClusterState {
     }
 }
 
-/// Returns the node and the handle of a volume that is a directory of an agent.
+/// Returns the node and the handle of a local volume, or `None` for any other volume.
 pub(super) fn locate_directory(volume: &Value) -> Option<(String, String)> {
     match BoundVolume::read(volume).location {
         Location::Directory { node, handle, .. } => Some((node, handle)),
