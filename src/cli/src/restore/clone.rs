@@ -1,5 +1,5 @@
-//! `quiltd restore --into`: clones a cluster: it copies the objects of a cluster, an export or a backup into a new
-//! cluster. It deletes the new cluster again unless all objects arrive.
+//! `quiltd restore --into`: copies the objects of a cluster, an export or a backup into a new cluster, the *clone*. It
+//! deletes the new cluster again unless all objects arrive.
 
 use anyhow::{Context, anyhow, ensure};
 use futures::FutureExt;

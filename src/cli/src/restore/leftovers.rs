@@ -1,5 +1,7 @@
-//! Finds the *leftovers* that remain when `quiltd restore` returns objects to an earlier point in time: later revisions
-//! of a Helm release, and cluster-wide objects that were written together with the restored namespace.
+//! Finds the *leftovers* that remain when `quiltd restore` returns objects to an earlier point in time.
+//!
+//! These are later revisions of a Helm release, and cluster-wide objects that were written together with the restored
+//! namespace.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,9 @@
 //! `quiltd setup agent`: checks this host, writes the agent's configuration and systemd unit, and waits until the node
 //! has joined its cluster.
 //!
-//! The *token* comes from `--join-file`. It has the addresses of the control plane's replicas, the hash of their CA,
-//! and the secret with which a node joins. The *stored node* is the identity in the agent's data directory, if the host
-//! has joined before.
+//! A *token* is the line that `quiltd setup token agent` prints. It has the addresses of the control plane's replicas,
+//! the hash of their CA, and the secret with which a node joins. The *stored node* is the identity in the agent's data
+//! directory, if the host has joined before.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;

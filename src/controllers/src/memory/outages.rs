@@ -1,5 +1,7 @@
-//! The times in which a missing heartbeat does not count towards a node's timeout: those in which the control plane did
-//! not serve ([`Uptime`]), and those in which it heard no node of a cluster at all ([`Silences`]).
+//! The times in which a missing heartbeat does not count towards a node's timeout.
+//!
+//! These are the times in which the control plane did not serve ([`Uptime`]), and those in which it heard no node of a
+//! cluster at all ([`Silences`]).
 //!
 //! All times are cluster time, the clock that leaders stamp on log entries.
 

@@ -3,8 +3,8 @@
 //! Each tenant has a token bucket, which is stored as the time at which its writes so far would be done at the
 //! permitted rate. A *plan* is the transaction that one reconcile has decided on.
 //!
-//! An object is *large* if it exceeds `ORDINARY_OBJECT_BYTES`. The creation of a large object also causes a *pause*, in
-//! which the tenant may create no further large objects.
+//! An object is *large* if its size, with an allowance for each field, exceeds `ORDINARY_OBJECT_BYTES`. The creation of
+//! a large object also causes a *pause*, in which the tenant may create no further large objects.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -38,7 +38,7 @@ struct UsedTime {
     paused_until: Instant,
 }
 
-/// The times at which the controllers of a cluster, one of the tenant's, may write again after a plan.
+/// The times at which the controllers of a plan's cluster may write again after that plan.
 pub(crate) struct Resumption {
     pub(crate) any_plan: Instant,
     /// When the cluster may create large objects again, if this plan has created some.

@@ -36,8 +36,8 @@ const GIB: u64 = 1 << 30;
 pub(super) struct NewVolume {
     claim: Claim,
     node: String,
-    /// A random uid, which the claim gets with this volume. It is also part of the names of the volume and the
-    /// stand-in.
+    /// A random uid, which the claim gets with this volume if possible. It is also part of the names of the volume and
+    /// the stand-in.
     uid: String,
     /// The PersistentVolume as it is when the claim gets it.
     manifest: Value,
