@@ -23,6 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, ToSocketAddrs};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::KubeletEndpoint;
 use super::routes::Route;
@@ -169,14 +170,17 @@ pub(super) async fn send_first(
     // only to a request that it has.
     let response = sender.send_request(request);
 
-    // This task ends once the sender and the last response were dropped, or the server closes the connection.
-    tokio::spawn(async move {
+    // If the caller gives up before the response, the task is aborted. hyper would otherwise keep the connection until
+    // the whole request is written, and a server need not read it.
+    let task = AbortOnDropHandle::new(tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "a connection into a cluster failed");
         }
-    });
-
+    }));
     let response = response.await.map_err(|error| cause(&error))?;
+
+    // The task now ends once the sender and the last response were dropped, or the server closes the connection.
+    drop(task.detach());
     Ok((response, sender))
 }
 
@@ -216,7 +220,7 @@ mod tests {
     use std::pin::Pin;
     use std::task::{Context, Poll};
 
-    use tokio::io::ReadBuf;
+    use tokio::io::{AsyncReadExt, ReadBuf, duplex};
 
     use super::*;
 
@@ -236,6 +240,21 @@ mod tests {
         let sent = send_first(Box::new(stream), Request::new(Full::default())).await;
 
         assert_eq!(sent.err().as_deref(), Some("port 81: connection refused"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_timeout_closes_the_connection_to_a_server_that_does_not_read() {
+        // The stream reads from one pipe and writes to another, so that the test sees it close without reading the
+        // request.
+        let (input, mut observer) = duplex(1);
+        let (output, _unread) = duplex(1);
+        let stream = tokio::io::join(input, output);
+
+        let sent = timeout(CONNECT_TIMEOUT, send_first(Box::new(stream), Request::new(Full::default()))).await;
+        assert!(sent.is_err());
+
+        let closed = timeout(CONNECT_TIMEOUT, observer.read(&mut [0])).await.expect("the connection is closed");
+        assert_eq!(closed.expect("the end of the pipe"), 0);
     }
 
     #[tokio::test]
