@@ -28,8 +28,8 @@ pub struct UiFlags {
     /// Private key of --ui-cert, PEM.
     #[arg(long, requires = "ui_listen", value_name = "FILE")]
     ui_key: Option<PathBuf>,
-    /// URL at which browsers reach --ui-listen; repeatable, with that of this replica alone first. By default the names in
-    /// --ui-cert.
+    /// URL at which browsers reach --ui-listen; repeatable; the first URL should lead to this replica alone. By default
+    /// the names in --ui-cert.
     #[arg(long, requires = "ui_listen", value_delimiter = ',', value_parser = parse_origin, value_name = "URL")]
     ui_url: Vec<String>,
 }

@@ -1,5 +1,6 @@
-//! [`WaitingObjects`]: the objects of a restore whose admission webhook cannot be called until the same restore has
-//! brought back the webhook's server. They are skipped, and the client restores them with a second request.
+//! [`WaitingObjects`]: the objects of a restore whose admission webhook fails until the same restore has brought back
+//! the webhook's server. They are skipped, and the client restores them with a second request. A webhook *fails* if it
+//! cannot be called or its answer is unusable, but not if it denies the request.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,7 @@ pub(super) struct WaitingObjects {
     /// How many of the objects were refused because their own webhook failed. The other objects only depend on a
     /// refused object.
     pub(super) refused: usize,
-    /// The names of the webhooks that could not be called.
+    /// The names of the webhooks that have failed.
     webhooks: BTreeSet<String>,
 }
 
