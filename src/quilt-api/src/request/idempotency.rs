@@ -69,7 +69,7 @@ pub(crate) fn read_key<'a>(method: &Method, headers: &'a HeaderMap) -> Result<Op
 
 /// Identifies a request. Requests with the same principal, path and key are repetitions of each other.
 pub(crate) struct Scope<'a> {
-    /// A tenant, a token, or the operator.
+    /// The sender: a tenant, a token, or the operator of the control plane.
     pub(crate) principal: &'a str,
     /// If the record is in the tenant range: the tenant against whose storage limit it counts.
     pub(crate) tenant: Option<&'a str>,
@@ -95,7 +95,8 @@ pub(crate) struct IdempotentRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Completeness {
     Final,
-    /// The reply that is sent may contain more than the recorded reply. The record is then updated.
+    /// The handler goes on after its transaction, for example to wait for the scheduler, so the reply that it sends may
+    /// differ from the recorded one. The record is then updated.
     Provisional,
 }
 

@@ -31,6 +31,8 @@ pub(crate) fn list_clusters(view: &View, wanted: impl Fn(&Cluster) -> bool) -> R
 
 /// Returns the join token with this digest if a node can join with it now: the token's tenant is active, and the API
 /// key that created the token is not revoked.
+///
+/// The tenant and the key are checked only once all replicas support `Feature::RevocableJoinTokens`.
 pub(crate) fn find_usable_join_token(
     replica: &Replica,
     view: &View,

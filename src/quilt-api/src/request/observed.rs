@@ -1,5 +1,5 @@
-//! Records, in tests, which body type and which ranges the handler of a request checks, so that the tests can compare them with
-//! the OpenAPI document.
+//! Records, in tests, which body type and which ranges the handler of a request checks, so that the tests can compare
+//! them with the OpenAPI document.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

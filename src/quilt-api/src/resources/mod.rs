@@ -1,5 +1,7 @@
-//! The resources inside a cluster, as the Quilt API shows them. A *workload* is a Workload object or a Kubernetes object such
-//! as a Deployment. A *placement* is one replica of a workload, and is backed by a Pod.
+//! The resources inside a cluster, as the Quilt API shows them.
+//!
+//! A *workload* is a Workload object or a Kubernetes object such as a Deployment. A *placement* is one replica of a
+//! workload, and is backed by a Pod.
 //!
 //! - `workloads`: creates, lists, replaces and deletes workloads.
 //! - `workload_spec`: reads the spec of a workload from a request.

@@ -359,8 +359,9 @@ impl Owners {
         }
     }
 
-    /// Returns the objects that are shown as workloads: all without a controller of their own. An object whose
-    /// controller was deleted is not shown either, since it will be deleted too.
+    /// Returns the objects that are shown as workloads. It leaves out objects that are being deleted, and objects whose
+    /// controller has a kind in `OWNERS`, such as the ReplicaSets of a Deployment. That holds even if the controller
+    /// was deleted, since the object will then be deleted too.
     fn into_sources(self) -> Vec<Source> {
         self.objects
             .into_values()

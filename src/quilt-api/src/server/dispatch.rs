@@ -1,5 +1,5 @@
-//! Calls the handler of each route. A new route needs an arm in `read` (GET), `delete` (DELETE) or `dispatch` (POST, PUT and
-//! PATCH).
+//! Calls the handler of each route. A new route needs an arm in `read` (GET), `delete` (DELETE) or `dispatch` (POST,
+//! PUT and PATCH).
 
 use quilt_kube_api::http::problem::Problem;
 use quilt_raft::View;
@@ -136,7 +136,8 @@ impl Quilt {
             return first;
         }
 
-        // Record the error, so that a repetition gets it too.
+        // Record an error that depends on the stored state, such as a name that is taken, so that a repetition gets the
+        // same error.
         let envelope = problem.envelope();
         if envelope.code.is_recorded() {
             let admits = |view: &View| authorize_cluster(call, &route, target_cluster(&route, body), view).is_ok();

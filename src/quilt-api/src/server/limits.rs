@@ -112,9 +112,11 @@ async fn admit_node(
     Ok(())
 }
 
-/// Counts the requests whose rate limit class depends on their body. These are an apply, which may be a dry run, and
-/// registrations and heartbeats of nodes, which count only if they are large. A heartbeat that repeats the last one
-/// does not get here.
+/// Counts the requests whose rate limit class depends on their body.
+///
+/// An apply of a manifest counts as a read if it is a dry run. A registration or a heartbeat of a node counts only once
+/// its sender has used up an allowance of bytes that it may write for free. A heartbeat that repeats the last one does
+/// not get here.
 pub(super) async fn admit_body(
     call: &Call<'_>,
     route: &Route<'_>,
@@ -179,8 +181,8 @@ async fn count(call: &Call<'_>, identity: &Identity, class: Class, standing: &mu
     }
 }
 
-/// Returns the rate limit class of a request. `None` for operators, and for the requests that [`admit_body`] counts
-/// only if they are large.
+/// Returns the rate limit class of a request. `None` for operators, for routes without a credential, and for the
+/// registrations and heartbeats of nodes, which [`admit_body`] counts.
 fn classify(route: &Route<'_>, method: &Method) -> Option<Class> {
     if !matches!(route.credential(), Credential::Tenant | Credential::NodeToken) {
         return None;

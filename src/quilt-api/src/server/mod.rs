@@ -234,7 +234,7 @@ impl Quilt {
         let audit_event = call.audit_event;
 
         // The sender of a usual heartbeat (see `is_usual_heartbeat`) is not authenticated yet. If the heartbeat repeats
-        // the last one, a fast path handles it.
+        // the last one, `heartbeat::repeats` checks its token and accepts it, and the route's handler does not run.
         let body = if self.is_usual_heartbeat(&call, &route, parts) {
             let body = match read_object(&self.api, body).await {
                 Ok(body) => body,

@@ -127,7 +127,8 @@ pub(super) async fn check_sender(call: &Call<'_>, route: &Route<'_>, parts: &Par
     if request.has_reply(call).await? { Ok(()) } else { Err(refusal) }
 }
 
-/// Checks only the credential, for errors that are found before the handler of the route runs.
+/// Checks the credential, without the exception that `check_sender` makes for a repeated request. Callers that have
+/// found another error in a request call this first, so that an invalid credential is reported before that error.
 pub(super) async fn check_credential(call: &Call<'_>, route: &Route<'_>) -> Result<(), Problem> {
     call.check(|view| match *route {
         Route::Register { cluster } => call.joining(view, cluster).map(|_| ()),

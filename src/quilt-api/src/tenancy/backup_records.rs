@@ -44,8 +44,8 @@ pub(crate) struct PurgeOrder {
     created_at: u64,
     /// When the tenant was deleted, in Unix milliseconds.
     pub(crate) ordered_at_ms: u64,
-    /// The clusters that the tenant had at its deletion. A cluster whose backups were made by release 0.4.0 may have no
-    /// `BACKED_UP_CLUSTERS` record yet.
+    /// The clusters that the tenant had at its deletion. They are listed here because a cluster whose backups were made
+    /// by quiltd 0.4.0 may have no `BACKED_UP_CLUSTERS` record yet.
     pub(crate) clusters: Vec<String>,
 }
 

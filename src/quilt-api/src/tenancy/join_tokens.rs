@@ -63,8 +63,8 @@ pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Va
             if let Some(bound) = bound {
                 record["bound"] = json!(bound);
             }
-            // Record the API key that creates the token. A replica of release 0.4.0 preserves these fields, and ignores
-            // them.
+            // Record the API key that creates the token, so that the token ends when that key is revoked. A replica
+            // that runs quiltd 0.4.0 preserves these fields, and ignores them.
             if let Some((digest, creator)) = find_creator(view, &compares)? {
                 record["key_digest"] = json!(digest);
                 record["key_id"] = json!(creator.key_id);
@@ -167,8 +167,8 @@ fn read_all(replica: &Replica, view: &View, cluster: &str) -> Result<Vec<(Key, J
     let mut tokens = Vec::new();
     for (key, record) in read_oldest_first(view, &build_prefix(cluster)?)? {
         let (mut token, _) = parse_record::<JoinTokenInfo>(&key, &record)?;
-        // Compute the expiry in Unix time if it is missing. Release 0.4.0 stored it only in cluster time, the clock
-        // that leaders stamp on log entries.
+        // Compute the expiry in Unix time if it is missing. quiltd 0.4.0 stored it only in cluster time, the clock that
+        // leaders stamp on log entries.
         if token.expires_at == 0 {
             let left_ms = record.expires_at_ms.saturating_sub(replica.cluster_time_ms());
             token.expires_at = (replica.wall_ms() + left_ms) / 1000;

@@ -31,7 +31,7 @@ async fn create_with_new_key(plane: &Plane) -> (Value, String) {
     (token.expect(201), text(&key["key_id"]).to_owned())
 }
 
-/// Stores `count` tokens, `qj_0` and so on, in the format of release 0.4.0. They are valid for ten minutes.
+/// Stores `count` tokens, `qj_0` and so on, in the format of quiltd 0.4.0. They are valid for ten minutes.
 async fn store_earlier_tokens(plane: &Plane, count: usize) {
     let put = |number: usize| {
         let key =

@@ -324,8 +324,8 @@ async fn nodes_that_join_at_once_get_different_subnets() {
     assert_eq!(subnets.len(), 100);
 }
 
-/// The leader gives a subnet to a Node that an earlier release has stored without one. For that it may reuse the subnet
-/// of a Node that was deleted directly in the store and not through the API, as controllers delete objects.
+/// The leader gives a subnet to a Node that an earlier release has stored without one. It may reuse the subnet of a
+/// Node that was deleted directly in the store. Controllers delete objects in that way, without going through the API.
 #[tokio::test]
 async fn the_leader_corrects_subnets() {
     let world = World::start().await;

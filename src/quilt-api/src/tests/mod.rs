@@ -156,7 +156,8 @@ impl Plane {
         Self { quilt, replica: self.replica.clone(), admin: self.admin.clone(), key: self.key.clone() }
     }
 
-    /// Makes the API do long work, such as parsing, on `threads`, as a real replica does.
+    /// Makes the API run work that takes much CPU time, such as parsing a large body, on `threads`, as a real replica
+    /// does.
     pub(crate) fn with_parsers(self, threads: tokio::runtime::Handle) -> Self {
         let mut options = options();
         options.parsers = Some(threads);
@@ -343,12 +344,12 @@ impl Plane {
         PODS.list(&self.view().await, cluster, |_| true).expect("read")
     }
 
-    /// Writes an object as a Kubernetes client would.
+    /// Writes an object directly into the store, without defaults, admission or validation.
     pub(crate) async fn store(&self, stored: &StoredObject) {
         self.replica.propose(Txn::new(vec![], vec![put(&stored.key, &stored.value)]), LONG).await.expect("proposed");
     }
 
-    /// Creates an object as a Kubernetes client would.
+    /// Creates an object directly in the store, without defaults, admission or validation. Returns its new uid.
     pub(crate) async fn make(
         &self,
         resource: quilt_kube_api::store::ResourceKind,

@@ -1,5 +1,12 @@
-//! Tests the network data that nodes poll for (routes, Services, NetworkPolicies), and the registry logins for their
-//! Pods' images.
+//! Tests the route `network`, from which the agent of a node learns the other nodes' addresses and subnets, the
+//! Services with their endpoints, and the NetworkPolicy rules for its Pods.
+//!
+//! The agent sends the `ETag` of its last response in `If-None-Match`, and may wait for a change (a long poll). It gets
+//! either all of that data, or only what has changed since that response (`is_delta`).
+//!
+//! The file also tests related behaviour of the control plane: the addresses of load balancers, warnings about objects
+//! that have no effect on the network, the Service CIDR of a new cluster, and the registry logins that an agent gets
+//! for its Pods' images.
 
 use std::time::Duration;
 
@@ -251,8 +258,9 @@ async fn polls_get_only_what_has_changed() {
     assert_eq!(agent.request_network(&agent.plane, &agent.node, 0).await.status, 304);
 }
 
-/// Another replica recognizes the entity tag of the current content. For the tag of content that a replica never had,
-/// it sends the whole network.
+/// An `ETag` depends only on the network data, so a replica answers 304 to the current `ETag` even if another replica
+/// has issued it. If the `ETag` stands for data that the replica has never had, it sends all data instead of the
+/// changes.
 #[tokio::test]
 async fn tags_are_valid_on_every_replica() {
     let mut agent = Agent::start().await;

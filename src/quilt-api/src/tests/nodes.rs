@@ -148,8 +148,8 @@ async fn names_and_labels_are_kept_as_sent() {
     assert_eq!(shown["node"]["labels"], json!({}));
 }
 
-/// Nodes whose names differ only in capital letters are different nodes, whichever comes first. The second one gets another
-/// object name.
+/// Nodes whose names differ only in capital letters are different nodes, whichever comes first. The second one gets
+/// another object name.
 #[tokio::test]
 async fn capital_letters_make_another_name() {
     let plane = Plane::start().await;

@@ -1,8 +1,14 @@
 //! Merges the labels and taints that an agent reports with those that users have set on its Node.
 //!
-//! An annotation holds the last accepted report. A label or taint is the agent's *own* while the Node has it with that
-//! reported value, and the agent may change only its own. A report about a label or taint that a user has set is not
-//! accepted. Otherwise the agent could report the user's value, which would make the label its own, and then change it.
+//! Two annotations of the Node record the labels and the taints that were last accepted from the agent. A label or
+//! taint is the agent's *own* if its annotation lists it with the value that it now has on the Node. Any other label or
+//! taint on the Node was set or changed by someone else. The agent may add new ones, but may change or remove only its
+//! own.
+//!
+//! If the agent reports a label or taint that a user has set, that entry of the report is ignored, and is not added to
+//! the annotation. Otherwise the agent could report the user's value, which would make the label its own, and then
+//! change it.
+//!
 //! A *restricted* label is one that Kubernetes does not let a kubelet set.
 
 use quilt_api_types::Strings;
@@ -18,13 +24,13 @@ use crate::response::refuse::{self, clip};
 /// Which labels and taints a report may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reach {
-    /// Only the agent's own, and new ones that are not restricted.
+    /// Only those that the agent itself has set, and new ones. Restricted labels cannot be set.
     Own,
     /// All of them. This applies to a new Node.
     All,
 }
 
-/// Reads the last accepted report from its annotation.
+/// Reads the labels or the taints that were last accepted from the agent, which `annotation` holds as JSON.
 fn accepted_before<T: DeserializeOwned + Default>(node: &Value, annotation: &str) -> T {
     let text = field::text(node, &["metadata", "annotations", annotation]);
     text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
@@ -40,7 +46,8 @@ fn is_label(name: &str, value: &str) -> bool {
     !own && names::qualified_name(name).is_empty() && names::label_value(value).is_empty()
 }
 
-/// Whether a node may give itself the label.
+/// Whether a node may give itself the label: it is valid, not one that the control plane sets, and not restricted. This
+/// does not depend on the labels that the Node has.
 pub(crate) fn is_own_label(name: &str, value: &str) -> bool {
     is_label(name, value) && !is_restricted_label(name)
 }
@@ -157,8 +164,8 @@ mod tests {
         }
     }
 
-    /// A restricted label that an earlier release has accepted stays until a user removes it. No new restricted label
-    /// is set.
+    /// A restricted label that an earlier release of quiltd has accepted (simulated here with `Reach::All`) stays until
+    /// a user removes it. No new restricted label is set.
     #[test]
     fn restricted_labels_are_not_set() {
         let sent = strings(json!({PCI: "true", "zone": "a"}));

@@ -1,8 +1,9 @@
 //! [`SystemReport`]: the software, the pressure conditions and the network settings that an agent reports about its
 //! node, and how they are written into the Node object.
 //!
-//! A report that has the field `software` counts as complete: whatever else it lacks is removed from the Node. So a
-//! node whose agent is restarted with another container runtime loses what only the former runtime had.
+//! A report that has the field `software` counts as complete: if it lacks the features, the pressure conditions or the
+//! network, the Node no longer shows them. So a node whose agent is restarted with another container runtime loses what
+//! only the former runtime had. The list of images is removed only if such a report lacks both `images` and `features`.
 
 use quilt_api_types::agents::{NodeFeatures, NodeImage, NodeNetwork, Pressure, SystemInfo};
 use quilt_api_types::nodes::NetworkSettings;

@@ -28,7 +28,7 @@ pub(crate) enum Source {
         namespace: String,
         name: String,
         uid: String,
-        /// The oldest of its Pods.
+        /// The first of its Pods in the order of their names. It supplies the workload's spec and time of creation.
         pod: Box<StoredObject>,
         /// How many Pods it has.
         pods: u64,

@@ -77,8 +77,8 @@ async fn nothing_outlives_the_printed_expiry_of_its_creator() {
     }
 }
 
-/// Also covers a token that an earlier release has stored. Its record has no `expires_at`, so the expiry is derived
-/// from `created_at`.
+/// The second round simulates a join token that an earlier release has stored. Its record has no `expires_at`, so the
+/// expiry is derived from `created_at`.
 #[tokio::test]
 async fn join_tokens_end_at_their_printed_expiry() {
     let plane = Plane::start().await;
