@@ -258,9 +258,9 @@ async fn polls_get_only_what_has_changed() {
     assert_eq!(agent.request_network(&agent.plane, &agent.node, 0).await.status, 304);
 }
 
-/// An `ETag` depends only on the network data, so a replica answers 304 to the current `ETag` even if another replica
-/// has issued it. If the `ETag` stands for data that the replica has never had, it sends all data instead of the
-/// changes.
+/// An `ETag` is a digest of one node's network data, so a replica answers 304 to the current `ETag` even if another
+/// replica has issued it. If the `ETag` stands for data that the replica has never had, it sends all data instead of
+/// the changes.
 #[tokio::test]
 async fn tags_are_valid_on_every_replica() {
     let mut agent = Agent::start().await;
