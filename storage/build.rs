@@ -1,5 +1,5 @@
-//! Provides the RocksDB library from a cache. `.cargo/config.toml` keeps `librocksdb-sys` from compiling it (decision
-//! 10).
+//! Provides the RocksDB library from a cache. `.cargo/config.toml` keeps `librocksdb-sys` from compiling it (see
+//! `docs/decisions/0010-one-build-for-scripts-and-cargo.md`).
 
 use std::path::PathBuf;
 

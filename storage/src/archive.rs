@@ -1,4 +1,5 @@
-//! Writes and reads backups. A backup is a snapshot of the state in a single file:
+//! Writes and reads backups. A backup is a snapshot of the *state*, the RocksDB database that results from applying the
+//! Raft log, in a single file:
 //!
 //! ```text
 //! "QLTBACK1" | length of the manifest (4 bytes) | manifest | contents of the files, in the order of the manifest

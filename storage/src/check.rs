@@ -1,6 +1,7 @@
 //! Offline check: reads everything in a data directory that no process uses, and reports damage. Changes nothing.
 //!
-//! Reading is enough to detect changed bytes, since every block has a checksum.
+//! Reading is enough to detect changed bytes, since every block has a checksum. The directory holds the Raft log, the
+//! *state* (the RocksDB database that results from applying the log), and snapshots of the state.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,5 @@
-//! Opens the two RocksDB databases of a replica: the Raft log and the state. All RocksDB options are set here, each
-//! with its reason.
+//! Opens the two RocksDB databases of a replica: the Raft log, and the *state* that results from applying the log. All
+//! RocksDB options are set here, each with its reason.
 
 use std::path::Path;
 
@@ -58,8 +58,11 @@ const OPEN_FILES_MAX: i32 = 256;
 /// Size of a file of RocksDB's diagnostic log, of which two are kept.
 const DIAGNOSTIC_BYTES_MAX: usize = 1 << 20;
 
-/// RocksDB appends to its manifest at every flush and compaction, and by default begins a new one only at 1 GiB. A start
-/// reads all of it into memory, and each snapshot copies it. RocksDB raises this limit if the live tables alone need more.
+/// The size at which RocksDB begins a new manifest.
+///
+/// RocksDB appends to its manifest at every flush and compaction, and by default begins a new one only at 1 GiB.
+/// Opening the database reads the whole manifest into memory, and each snapshot copies it. RocksDB raises this limit if
+/// the live tables alone need more.
 const MANIFEST_BYTES_MAX: usize = 1 << 20;
 
 /// Size of a table. Snapshots are sent table by table, and a table that the receiver already has is not sent again.
@@ -71,7 +74,9 @@ const FILE_BYTES: u64 = 64 << 20;
 /// There is a limit because a read opens all these tables.
 const LOG_LEVEL_ZERO_TABLES_MAX: i32 = 500;
 
-/// Column family of the *marks*, all rows of the log that are not entries: vote, committed entry and purged position.
+/// Column family of the *marks*, all rows of the log that are not entries: vote, committed entry, purged position, and
+/// the record of entries that were lost through damage.
+///
 /// They are kept apart so that keys only increase in the family of entries. Its tables then never overlap, and
 /// compaction moves them instead of rewriting the log.
 pub(crate) const MARKS: &str = "marks";
@@ -129,7 +134,8 @@ fn log_families(memory: &Memory) -> [ColumnFamilyDescriptor; 2] {
 pub(crate) fn block_cache(memory: &Memory) -> Cache {
     let mut options = LruCacheOptions::default();
     options.set_capacity(memory.block_cache_bytes);
-    // A block that is larger than a shard is never cached. Tables of earlier releases have their whole index in one block.
+    // Use few, large shards, because a block that is larger than a shard is never cached. Tables that earlier quiltd
+    // releases wrote have their whole index in one block.
     options.set_num_shard_bits(3);
     Cache::new_lru_cache_opts(&options)
 }

@@ -1,8 +1,8 @@
 //! `quilt-storage`: everything that a replica keeps on disk.
 //!
-//! The data directory has two RocksDB databases. The Raft log is synced by a single writer. The state has no
-//! write-ahead log: it becomes durable by flushes, and replaying the Raft log restores the rest. Snapshots are
-//! checkpoints of the state that other replicas install as a whole.
+//! The data directory has two RocksDB databases. The Raft log is synced by a single writer. The *state*, which results
+//! from applying the log, has no write-ahead log: it becomes durable by flushes, and replaying the Raft log restores
+//! the rest. Snapshots are checkpoints of the state that other replicas install as a whole.
 //!
 //! This crate knows nothing of openraft, the network or Kubernetes kinds.
 //!

@@ -4,7 +4,8 @@
 //! calls. Reads include queued writes.
 //!
 //! A failed write or sync is final. The kernel may have marked the pages as clean, so a retry could succeed without
-//! writing the data. From then on, every call fails with [`LogError::Stopped`], and the process has to end.
+//! writing the data. From then on, every call that writes or reads entries fails with [`LogError::Stopped`], and the
+//! process has to end.
 
 mod memory;
 mod record;
@@ -64,8 +65,8 @@ pub struct Bounds {
     pub last: Option<LogPosition>,
 }
 
-/// Entries that a damaged log has lost. Until a state that covers them has been restored, the replica must neither vote
-/// nor acknowledge entries.
+/// Entries that a damaged log has lost. Until the replica has restored a state in which they are applied, it must
+/// neither vote nor acknowledge entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
     /// Some entries up to this index are lost. All later entries are intact.
@@ -173,7 +174,9 @@ pub trait LogEngine: Send + Sync + 'static {
         None
     }
 
-    /// Records durably that the log is older than what the replica has acknowledged. That counts as damage, and the next
-    /// start finds [`Loss::Unknown`].
+    /// Records durably that the log ends before entries that the replica has acknowledged, for example because the data
+    /// directory was reverted to an older copy.
+    ///
+    /// Such a log counts as damaged, and the next start finds [`Loss::Unknown`].
     fn mark_reverted(&self, _what: &str) {}
 }

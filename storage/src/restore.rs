@@ -1,7 +1,8 @@
 //! Verifies backups, and restores them into a data directory. Each restore begins a new *epoch*, whose replicas reject
 //! those of earlier epochs.
 //!
-//! [`quilt_state::new_epoch`] converts the state. The caller provides membership and vote.
+//! [`quilt_state::new_epoch`] converts the backup's *state*, the database that results from applying the Raft log, into
+//! the first state of the new epoch. The caller provides the Raft membership and vote.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
@@ -77,9 +78,9 @@ pub struct RestoreOptions<'a> {
     /// The replica that will use the data directory.
     pub identity: Identity,
     pub epoch: u64,
-    /// The first state of the epoch. The log begins after the same position.
+    /// How the first state of the epoch is built. The new log begins after `state.position`.
     pub state: EpochOptions<'a>,
-    /// The vote in the term of that position, encoded by the Raft layer.
+    /// The vote in the term of `state.position`, encoded by the Raft layer.
     pub vote: Bytes,
 }
 

@@ -1,9 +1,12 @@
 //! [`RevisionCache`]: the latest revision of recently written keys, so that reading them needs no cursor.
 //!
-//! The versions of a key are spread over as many tables as there were flushes while it changed, and a cursor that looks
-//! for the newest one has to read a block of each. With the revision known, a point lookup reads that row alone, from
-//! the first table that may have it. The cache is only a hint: if the row does not exist, the caller falls back to a
-//! cursor.
+//! The state database has one row for each version of a key. The row key is the key followed by the inverted revision,
+//! so the newest version sorts first.
+//!
+//! The versions of a key are spread over as many RocksDB tables as there were flushes while it changed, and a cursor
+//! that looks for the newest one has to read a block of each. With the revision known, a point lookup reads that row
+//! alone, from the first table that may have it. The cache is only a hint: if the row does not exist, the caller falls
+//! back to a cursor.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};

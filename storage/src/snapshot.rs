@@ -1,4 +1,5 @@
-//! Builds, keeps and installs snapshots. A snapshot is the whole state at one position of the Raft log.
+//! Builds, keeps and installs snapshots. A snapshot is the whole *state*, the database that results from applying the
+//! Raft log, at one position of that log.
 //!
 //! A snapshot is built as a RocksDB checkpoint, which needs only a flush and hard links. It is sent file by file; files
 //! are identified by checksum, so an interrupted transfer continues with what is missing. The received state is
@@ -368,7 +369,8 @@ impl Snapshots {
         self.shared.store.damage_marker().damage()
     }
 
-    /// Marks the state as damaged, after a comparison with its hash or with other replicas.
+    /// Marks the state as damaged. Callers use it when the rows do not match the stored hash, or when the hash differs
+    /// from that of other replicas.
     pub fn mark_state_damaged(&self, what: &str) {
         self.shared.store.damage_marker().mark_damaged(what);
     }
@@ -500,7 +502,7 @@ fn raise_level(home: &Path, level: &FeatureLevel) -> Result<(), SnapshotError> {
     format::raise_level(home, level).map_err(|error| io_error(home)(io::Error::other(error)))
 }
 
-/// Reads the row of the state machine from a database that is not open.
+/// Reads the state machine's own row, which holds its position, revision and hash, from a database that is not open.
 pub(crate) fn machine_state(dir: &Path, memory: &Memory) -> Result<Option<MachineState>, SnapshotError> {
     let db = db::open_state_read_only(dir, memory).map_err(crate::state::failed)?;
     let Some(bytes) = row(&db, Family::Meta, quilt_state::row::MACHINE)? else { return Ok(None) };

@@ -2,7 +2,7 @@
 //!
 //! There is no write-ahead log. Writes stay in memory until a flush, which writes all families as of the same log
 //! entry. After a crash, the Raft log is replayed from there. Installing a snapshot swaps the database behind the
-//! handle. That never has to wait, because no cursor outlives a call.
+//! handle. The swap never has to wait, because no cursor outlives a call.
 
 use std::path::Path;
 use std::sync::Arc;

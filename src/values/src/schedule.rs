@@ -1,5 +1,5 @@
-//! [`Schedule`]: when a CronJob is due. The syntax is that of cron with names, steps and descriptors such as `@daily`, as
-//! in Kubernetes.
+//! [`Schedule`]: when a CronJob is due. The syntax is that of cron with names, steps and descriptors such as `@daily`,
+//! as in Kubernetes.
 
 use jiff::civil::DateTime;
 use jiff::tz::{Offset, TimeZone};

@@ -1,7 +1,7 @@
 //! [`Status`]: `metav1.Status`, the response body of every error and of most deletions.
 //!
-//! There is one constructor for each case, so that code, reason and message always fit together. The messages are those of
-//! Kubernetes, because clients match on them.
+//! There is one constructor for each case, so that code, reason and message always fit together. Where Kubernetes has a
+//! message for a case, it is used unchanged, because clients match on it.
 
 use std::collections::HashSet;
 
@@ -53,7 +53,7 @@ pub enum Reason {
     MethodNotAllowed,
     /// 406.
     NotAcceptable,
-    /// 408: the body of the request did not arrive in time. Kubernetes has no reason for it.
+    /// 408: the body of the request did not arrive in time. Kubernetes has no `reason` value for this case.
     BodyTimeout,
     /// 409: the name is taken.
     AlreadyExists,
@@ -71,13 +71,13 @@ pub enum Reason {
     Invalid,
     /// 429.
     TooManyRequests,
-    /// 431: the header of the request is too large. Kubernetes has no reason for it.
+    /// 431: the header of the request is too large. Kubernetes has no `reason` value for this case.
     HeaderTooLarge,
     /// 500.
     InternalError,
     /// 500: the server could not finish in time; the client may retry.
     ServerTimeout,
-    /// 500: a webhook failed. Kubernetes has no reason for it.
+    /// 500: a webhook failed. Kubernetes has no `reason` value of its own for this case.
     WebhookFailed,
     /// 503.
     ServiceUnavailable,
@@ -239,13 +239,14 @@ pub struct Status {
     pub continue_token: Option<String>,
     /// Whether a success has the code 201 instead of 200.
     pub is_created: bool,
-    /// The code and the reason that an admission webhook or policy has chosen. They override the code and the text of
-    /// `reason`.
+    /// The code and the reason that an admission webhook or policy has chosen. In the response, they replace the code
+    /// and the word that the field `reason` would give.
     pub decided: Option<Box<(u16, String)>>,
     /// For a refusal or a conflict whose message begins with the object's resource and name: the rest of the message.
-    /// It is not sent.
+    /// This field is not sent to clients.
     pub why: Option<Box<str>>,
-    /// The name of the admission webhook that could not be called, or whose answer could not be used. It is not sent.
+    /// The name of the admission webhook that could not be called, or whose answer could not be used. This field is not
+    /// sent to clients.
     pub failed_webhook: Option<Box<str>>,
 }
 

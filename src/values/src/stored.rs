@@ -44,7 +44,7 @@ pub fn put_encoded(key: &Key, object: &Value, encoded: Canonical, sealed: Bytes)
     Put { key: key.bytes().clone(), value: encoded.bytes, splice_at: encoded.splice_at, sealed, ttl_ms, tags }
 }
 
-/// The tag, or secondary index value, of the Pods bound to `node`. An agent watches its own Pods by this tag.
+/// The tag, or secondary index value, of the Pods bound to `node`. The node's agent watches its Pods by this tag.
 #[must_use]
 pub fn node_tag(node: &str) -> Bytes {
     Bytes::from(format!("n={node}"))

@@ -1,7 +1,8 @@
 //! [`Claim`], [`Volume`] and [`Class`]: views of PersistentVolumeClaims, PersistentVolumes and StorageClasses. The
 //! scheduler and the controllers share these rules for binding a claim to a volume.
 //!
-//! A volume of `LOCAL_VOLUMES`, Quilt's own provisioner, is a directory that an agent keeps on its node.
+//! A volume of `LOCAL_VOLUMES`, Quilt's own provisioner, is a directory on one node. The node's *agent*, Quilt's
+//! counterpart of the kubelet, manages that directory.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -316,7 +317,8 @@ pub fn newest_marked(objects: Vec<StoredObject>, marks: &[&str]) -> Option<Store
     objects.into_iter().rev().filter(is_marked).max_by_key(StoredObject::created_at)
 }
 
-/// Returns the ordinals that a StatefulSet wants. Each has one Pod, and one claim for each of the set's claim templates.
+/// Returns the ordinals that a StatefulSet wants. Each has one Pod, and one claim for each of the set's claim
+/// templates.
 #[must_use]
 pub fn stateful_set_ordinals(set: &Value) -> Range<i64> {
     let start = field::int(set, &["spec", "ordinals", "start"]).unwrap_or(0);
@@ -362,9 +364,11 @@ pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// Annotation of a volume of [`LOCAL_VOLUMES`] or its class: with `false` its data is deleted with its claim, at once.
 pub const KEEP_DELETED: &str = "volumes.quilt.sh/keep-deleted";
 
-/// Annotation of a volume that predates the last restore of the control plane from a backup: the last epoch in which a
-/// controller checked whether the restored state would delete the volume. An *epoch* is the period from one restore to
-/// the next.
+/// Annotation of a volume: the last epoch in which a controller checked whether the restored state would delete the
+/// volume.
+///
+/// An *epoch* is the period from one restore of the control plane from a backup to the next. Only volumes that predate
+/// a restore have this annotation.
 pub const REVIEWED_IN_EPOCH: &str = "volumes.quilt.sh/reviewed-in-epoch";
 
 /// Whether a volume comes from a restored backup, has not been checked since, and so must not be deleted yet: the
@@ -375,7 +379,7 @@ pub fn awaits_review(volume: &Value, create_revision: u64, epoch: u64) -> bool {
     create_revision < epoch && annotation(volume, REVIEWED_IN_EPOCH).and_then(|text| text.parse().ok()) != Some(epoch)
 }
 
-/// Makes a volume the directory `handle` of a node, whose hostname label is `host`.
+/// Makes a volume refer to the directory `handle` on `node`. `host` is the hostname label of that node.
 pub fn place_directory(volume: &mut Value, handle: &str, node: &str, host: &str) {
     let source = json!({"driver": LOCAL_VOLUMES, "volumeHandle": handle, "volumeAttributes": {"node": node}});
     let on_node = json!({"key": HOSTNAME, "operator": "In", "values": [host]});
@@ -414,7 +418,7 @@ pub enum Location {
     Directory { handle: String, node: String, mark: Option<String> },
     /// In a directory of the host that must exist.
     Local { path: String },
-    /// At a path of the host, which `kind` checks or creates.
+    /// At a path of the host. `kind` is `hostPath.type`, which says what must exist there or is to be created.
     HostPath { path: String, kind: String },
     /// In an export of an NFS server.
     Nfs { server: String, path: String },

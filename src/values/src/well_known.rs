@@ -3,6 +3,9 @@
 //!
 //! A comment that begins with a kind, such as "Node:", describes an annotation on objects of that kind, unless it says
 //! label or condition.
+//!
+//! The *Quilt API* is the control plane's own REST API beside the Kubernetes API. A *Workload* is Quilt's own kind that
+//! runs a number of Pods. An *agent* is Quilt's counterpart of the kubelet.
 
 /// Prefix of the names that only the control plane writes.
 pub const PREFIX: &str = "quilt.sh/";
@@ -11,9 +14,9 @@ pub const PREFIX: &str = "quilt.sh/";
 pub const AGENT: &str = "quilt.sh/agent";
 /// Node, label: the architecture of its processors.
 pub const ARCH: &str = "kubernetes.io/arch";
-/// Node: its exact Quilt name.
+/// Node: its name in the Quilt API, which need not be a valid Kubernetes name.
 pub const NAME: &str = "quilt.sh/name";
-/// Node and Pod: the labels exactly as sent, valid in Kubernetes or not, as JSON.
+/// Node and Pod: the labels exactly as they were sent to the Quilt API, valid in Kubernetes or not, as JSON.
 pub const LABELS: &str = "quilt.sh/labels";
 /// Node: the network settings that were allocated to it and that no Node field holds, as JSON.
 pub const ALLOCATION: &str = "quilt.sh/allocation";
@@ -27,13 +30,16 @@ pub const RESIZE_FEATURE: &str = "InPlacePodVerticalScaling";
 pub const REPORTED_STATE: &str = "quilt.sh/reported-state";
 /// Node: the last taints its agent reported, as JSON.
 pub const REPORTED_TAINTS: &str = "quilt.sh/reported-taints";
-/// Node: its devices, as JSON.
+/// Node: its GPUs, as JSON.
 pub const GPU_INVENTORY: &str = "quilt.sh/gpu-inventory";
 /// Node: facts about its GPU runtime, as JSON.
 pub const GPU_RUNTIME: &str = "quilt.sh/gpu-runtime";
 /// Node: facts about its VM runtime, as JSON.
 pub const VMM_RUNTIME: &str = "quilt.sh/vmm-runtime";
-/// Node: the IDs of the hosts that have sent its heartbeats, the current one last, and of those that are refused.
+/// Node: the IDs of the hosts whose heartbeats for it were accepted, the current one last.
+///
+/// A host chooses a new ID at each boot. `REFUSED_HOSTS` lists the IDs of hosts that turned out to be copies of the
+/// real host, such as a cloned virtual machine.
 pub const HOSTS: &str = "quilt.sh/hosts";
 pub const REFUSED_HOSTS: &str = "quilt.sh/refused-hosts";
 /// Node: SHA-256 of the `ca.crt` that its agent has, in hex.
@@ -59,7 +65,7 @@ pub const SPREAD: &str = "quilt.sh/spread";
 pub const SPEC_HASH: &str = "quilt.sh/spec-hash";
 /// Pod: why its placement was moved.
 pub const MESSAGE: &str = "quilt.sh/message";
-/// Pod: ids of its devices, separated by commas: those its Workload asks for, or those assigned when it was bound.
+/// Pod: ids of its GPUs, separated by commas: those its Workload asks for, or those assigned when it was bound.
 pub const GPU_IDS: &str = "quilt.sh/gpu-ids";
 /// Pod, label: uid of its Workload.
 pub const WORKLOAD: &str = "quilt.sh/workload";
@@ -70,10 +76,11 @@ pub const NO_IMAGE: &str = "quilt.sh/none";
 
 /// Workload: unix seconds of the last change of its spec.
 pub const UPDATED_AT: &str = "quilt.sh/updated-at";
-/// Label that assigns Quilt's own manifests to an application. It is the only name under [`PREFIX`] that users write.
+/// Label: the name of the *application*, a group of objects that were applied from manifests through the Quilt API. It
+/// is the only name under [`PREFIX`] that users write.
 pub const APPLICATION: &str = "quilt.sh/application";
 
-/// Resource that counts devices.
+/// Resource that counts GPUs.
 pub const GPU: &str = "quilt.sh/gpu";
 
 /// Taint of a node that is being drained.
@@ -143,5 +150,6 @@ pub const MIRROR: &str = "kubernetes.io/config.mirror";
 pub const API_SERVICE: (&str, &str) = ("default", "kubernetes");
 /// The Kubernetes version whose built-in kinds the API serves.
 pub const KUBERNETES_VERSION: (u32, u32) = (1, 36);
-/// CustomResourceDefinition: the URL of the approval, or the reason why there is none.
+/// CustomResourceDefinition in a Kubernetes API group: the URL of the Kubernetes project's approval of that API, or the
+/// reason why there is none.
 pub const API_APPROVAL: &str = "api-approved.kubernetes.io";

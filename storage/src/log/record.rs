@@ -11,7 +11,8 @@ pub(super) const VOTE: &[u8] = b"vote";
 pub(super) const COMMITTED: &[u8] = b"committed";
 /// The last purged entry.
 pub(super) const PURGED: &[u8] = b"purged";
-/// Entries that the log has lost through damage. Deleted once a restored state covers them.
+/// Entries that the log has lost through damage. This row is deleted once the replica has restored a state in which
+/// those entries are applied.
 pub(super) const LOST: &[u8] = b"lost";
 
 pub(super) const fn entry_key(index: u64) -> [u8; 8] {

@@ -64,7 +64,7 @@ pub(crate) fn was_reverted(home: &Path) -> bool {
 /// The intact part of a damaged log.
 struct Salvaged {
     vote: Option<Bytes>,
-    /// The last purged entry, and the offset at which it ends.
+    /// The last purged entry, and the offset at which it ends: the total size of all entries up to that one.
     purged: Option<(LogPosition, u64)>,
     /// The first entry that is kept.
     first: Option<u64>,
@@ -120,8 +120,8 @@ pub(crate) fn is_salvageable(log: &Path) -> io::Result<bool> {
     Ok(salvageable || matches!(read(log)?, VoteCopy::Vote(_)))
 }
 
-/// Opens the database if its write-ahead log and its list of tables are intact. Otherwise it is unknown which entries
-/// exist.
+/// Opens the database if its write-ahead log and its list of tables are intact. Otherwise returns `None`, because it is
+/// unknown which entries exist.
 fn open_if_listed(log: &Path) -> io::Result<Option<DB>> {
     if !log.join("CURRENT").exists() || lacks_write_ahead_log(log)? || damage_in_manifest(log)?.is_some() {
         return Ok(None);

@@ -5,7 +5,8 @@
 //! to the database. An *offset* is the total size of all entries that were ever appended before a point in the log.
 //! Methods that may need an evicted entry take a function `stored`, which reads it from the database.
 //!
-//! A *loss* is a range of entries that damage has destroyed. It is *resolved* once a restored state covers them.
+//! A *loss* is a range of entries that damage has destroyed. It is *resolved* once the replica has restored a state in
+//! which those entries are applied.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use super::record::PlacedRecord;
 use super::{Bounds, LogError, LogPosition, LogRecord, Loss};
 
-/// An entry in memory, and the number of the write that contains it.
+/// An entry in memory, and the sequence number of the queued write that takes it to the database.
 #[derive(Debug)]
 struct TailEntry {
     placed: PlacedRecord,

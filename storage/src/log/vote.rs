@@ -1,5 +1,5 @@
-//! [`VoteFile`]: a second copy of the vote, in a file next to the database. With its vote, a replica that has lost its
-//! log can keep its id.
+//! [`VoteFile`]: a second copy of the Raft vote, in a file next to the log's database. With its vote, a replica that
+//! has lost its log can keep its id without the risk of voting twice in one term.
 //!
 //! The file is written after the database and before the vote is reported as durable. So the database is authoritative
 //! while it is readable, and the file has every vote that was reported.

@@ -92,7 +92,7 @@ pub(super) struct Writer {
     vote: VoteFile,
     /// A buffer for encoding entries, which is reused.
     scratch: Vec<u8>,
-    /// Offset up to which tables have been deleted.
+    /// The log offset (the total size of all entries before a point) up to which tables have been deleted.
     deleted_offset: u64,
 }
 
@@ -177,8 +177,8 @@ impl Writer {
         Ok(sync)
     }
 
-    /// Frees the space of purged entries by deleting the tables that contain only purged entries. After an error, a
-    /// later call tries again.
+    /// Frees the space of purged entries by deleting the tables that contain only purged entries. After an error, the
+    /// next deletion also covers these tables.
     fn delete_files(&mut self, index: u64, end_offset: u64) {
         if end_offset - self.deleted_offset.min(end_offset) < DELETE_FILES_BYTES {
             return;

@@ -1,6 +1,9 @@
 //! [`Manifest`] describes the content and the files of a snapshot. It is sent before the files.
 //!
 //! A manifest comes from another machine, so it has to pass [`Manifest::accept`] before it is used.
+//!
+//! A snapshot is a copy of the *state*, the database that results from applying the Raft log. A *feature level* is a
+//! version of the commands and formats that the replicas use. A *release* is a release of quiltd.
 
 use bytes::Bytes;
 use prost::Message;

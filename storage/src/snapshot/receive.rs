@@ -1,7 +1,8 @@
 //! [`SnapshotReceiver`]: receives a snapshot in chunks and replaces the current state with it.
 //!
-//! Files are received into a staging directory and named by checksum there, so that the next transfer can continue an
-//! interrupted one. The state changes only with the rename in [`SnapshotReceiver::install`].
+//! The *state* is the RocksDB database that results from applying the Raft log. Files are received into a staging
+//! directory and named by checksum there, so that the next transfer can continue an interrupted one. The state changes
+//! only with the rename in [`SnapshotReceiver::install`].
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -78,7 +79,7 @@ impl StagedState<'_> {
     }
 
     /// Opens the database, compares its state with the manifest, and reads every row. This detects damaged blocks and
-    /// rows that do not match the hash before the state is used.
+    /// rows that do not match the hash stored in the state, before the state is used.
     pub(super) fn verify(&self, shared: &Shared) -> Result<DB, SnapshotError> {
         let machine = super::machine_state(self.dir, &shared.memory)?;
         let found = machine.map(|machine| Manifest::from_state(&machine, &shared.stored));

@@ -20,28 +20,33 @@ pub const SUPPORTED: u32 = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
     /// Data directories, snapshots and backups contain the feature level, in a format that releases without levels
-    /// reject. The features of levels 1 and 2 that are not listed here act at every level, since no release that lacks
-    /// them can be a member beside this one.
+    /// reject.
+    ///
+    /// Some other features of levels 1 and 2 have no variant, and act at every level: no release that lacks them can
+    /// run in one control plane with this release.
     LevelInData,
     /// Every serving certificate contains the names and addresses stored in the state. This is done at every level, so
     /// this variant only tells a restore that an older backup may lack these names.
     SharedNames,
-    /// A downloaded backup can be encrypted as a whole. Below this level it keeps the format that the release of its
-    /// data can restore.
+    /// A downloaded backup can be encrypted as a whole. Below this level it is not, so that earlier releases can
+    /// restore it.
     EncryptedBackups,
-    /// The history has the user and the time of each change. Apply depends on this, and old logs have to
-    /// replay as before.
+    /// The history has the user and the time of each change. Below this level, apply does not record them, so that old
+    /// logs replay as before.
     Authors,
-    /// Ambiguous addresses, Secrets that a service account does not list, and a deletion time in an update are refused. Earlier
-    /// releases would accept them.
+    /// The API refuses ambiguous IP addresses, Pods that use a Secret which their service account does not permit, and
+    /// an update that sets a deletion time. Earlier releases would accept them.
     StrictRules,
-    /// The user of a transaction also names the program and its run. Earlier releases would show them as a part of the name.
+    /// A transaction's `user` field also names the client program, such as `kubectl`, and identifies one run of it.
+    /// Earlier releases would show both as a part of the user's name.
     Commands,
-    /// Claims are backed up, restored and cloned. Earlier releases would give a clone an empty directory. They would
-    /// also not encrypt the secret of the backups again when the root key (the control plane's encryption key) is
-    /// replaced.
+    /// The volumes of PersistentVolumeClaims are backed up, restored and cloned.
+    ///
+    /// Earlier releases would give a clone an empty directory. When the root key (the control plane's encryption key)
+    /// is replaced, they would also fail to re-encrypt the secret from which the passwords of the backups are derived.
     VolumeBackups,
-    /// A cluster has its own range for Services. Earlier releases would lack the address of its API in their certificates.
+    /// A cluster has its own range of IP addresses for Services. Earlier releases would lack the address of the
+    /// cluster's API Service in their certificates.
     ServiceRanges,
     /// Replicas apply add-ons, and record which version each has applied. Earlier releases do not have these records.
     AddOns,
@@ -49,10 +54,13 @@ pub enum Feature {
     ForgottenClusters,
     /// The oldest finished Pods are deleted. Leaders of earlier releases would keep them.
     FinishedPods,
-    /// Backups of volumes have a budget, are deleted with a delay, and end with their tenant. Earlier releases would store
-    /// any amount, and would drop the limit from a budget that they change.
+    /// Backups of volumes count against a size limit in their tenant's budget, are deleted with a delay, and end with
+    /// their tenant.
+    ///
+    /// Earlier releases would store any amount, and would drop the limit from a budget that they change.
     BackupBudgets,
-    /// A join token has an id and a creator, and is revoked with that creator. Earlier releases would keep accepting it.
+    /// A join token has an id and a creator, and is revoked with that creator. Earlier releases would keep accepting
+    /// it.
     RevocableJoinTokens,
     /// Controllers store conditions that were only derived before, such as that the Pods of a lost node are not ready.
     /// Earlier releases would not clear these conditions.

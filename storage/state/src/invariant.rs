@@ -1,5 +1,8 @@
 //! Consistency checks over the whole state. Tests run them after every apply; backups are verified with them. They hold
 //! no more than a page of rows in memory.
+//!
+//! The *live rows* are the newest version of each existing key, and the rows of `Sessions`, which hold the outcomes of
+//! recent requests. The state stores a hash of them.
 
 use std::collections::BTreeSet;
 

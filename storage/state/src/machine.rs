@@ -108,7 +108,9 @@ pub(crate) const fn ensure(holds: bool, violation: &'static str) -> Result<(), A
     if holds { Ok(()) } else { Err(ApplyError::Broken(violation)) }
 }
 
-/// State that every command may read and change: the rows of `Meta` and `Sessions`, decoded.
+/// State that every command may read and change: the rows of the column families `Meta` and `Sessions`, decoded.
+///
+/// A *session* is one process lifetime of a replica, and holds the outcomes of its recent requests.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Facts {
     pub(crate) revision: Revision,
@@ -122,7 +124,8 @@ pub(crate) struct Facts {
     pub(crate) dropped: Arc<BTreeSet<String>>,
     /// In memory only: where the sweep of each dropped cluster continues.
     pub(crate) sweep_cursors: apply::SweepCursors,
-    /// In memory only: clusters that are known to be neither dropped nor forgotten, so that a write needs no read for that.
+    /// In memory only: clusters that are known to be neither dropped nor forgotten, so that a write can check this
+    /// without reading the store.
     pub(crate) writable: BTreeSet<String>,
     /// In memory only: no cluster was forgotten after this revision. See [`Horizon::forgotten_upto`].
     pub(crate) forgotten_upto: Revision,
@@ -343,7 +346,8 @@ impl<S: Store + ?Sized> Machine<S> {
         }
     }
 
-    /// The stored outcome of a request. Needed when a snapshot replaced the entry that contained it.
+    /// The stored outcome of a request. A replica needs it if it has installed a snapshot instead of applying the entry
+    /// that contained the request.
     #[must_use]
     pub fn outcome(&self, request_id: RequestId) -> Option<Outcome> {
         self.facts.sessions.outcome(request_id.session, request_id.sequence).cloned()
@@ -377,8 +381,8 @@ fn check_progress(before: &MachineState, after: &MachineState, events: &[Arc<Eve
     Ok(())
 }
 
-/// Position of the last durably applied entry. The log must keep all later entries, since a crash loses what follows
-/// it.
+/// Position of the last durably applied entry. The log must keep all later entries, since a crash loses their effect on
+/// the store.
 ///
 /// # Errors
 /// The store cannot be read, or its row is malformed.

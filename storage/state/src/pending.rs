@@ -1,5 +1,8 @@
 //! [`Pending`] is the batch of rows that one call of apply builds before it writes them to the store. Reads go through
 //! it, so that each command sees the changes of the commands before it.
+//!
+//! Each version of a key is one row, and the latest one is the key's *head*. The batch also maintains the state's hash,
+//! a sum over the *live rows*: the heads of existing keys, and the rows with the outcomes of recent requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -32,7 +32,7 @@ struct Chunk {
     stored: Option<StateHash>,
 }
 
-/// One open session. Equal to its rows once they are written.
+/// One open session. It has the same content as its rows in the store, once the changed rows are written.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct OpenSession {
     session: Session,
@@ -141,7 +141,8 @@ impl Sessions {
         self.changed.insert((session, None));
     }
 
-    /// Deletes the rows in which all outcomes are below `answered_below`.
+    /// Records that the replica has answered all requests of `session` with a sequence number below `answered_below`,
+    /// and deletes the rows that hold only outcomes of such requests.
     pub(crate) fn acknowledge<S: Store + ?Sized>(
         &mut self,
         pending: &mut Pending<'_, S>,
@@ -165,7 +166,7 @@ impl Sessions {
     /// Writes the changed rows.
     pub(crate) fn write<S: Store + ?Sized>(&mut self, pending: &mut Pending<'_, S>) {
         for (session, chunk) in std::mem::take(&mut self.changed) {
-            // Skip closed sessions, and below acknowledged chunks: their rows have been deleted already.
+            // Skip closed sessions here, and acknowledged chunks further down: their rows have been deleted already.
             let Some(open) = self.open.get_mut(&session) else { continue };
             match chunk {
                 None => {

@@ -27,7 +27,7 @@ pub struct NodeFacts {
     pub out_of_service: bool,
     /// When the `NoExecute` taint of a node that is not ready or unreachable was set.
     pub unavailable_since: Option<Timestamp>,
-    /// The node's addresses, if its agent carries the traffic of Services.
+    /// The node's addresses, if its agent (Quilt's counterpart of the kubelet) carries the traffic of Services.
     pub network: Option<Box<NodeNetwork>>,
     /// Taints of effect `PreferNoSchedule`.
     pub soft_taints: Box<[Taint]>,

@@ -36,16 +36,16 @@ pub struct PodFacts {
     pub started: Option<Timestamp>,
     /// When the last container ended, if the Pod has succeeded or failed.
     pub ended: Option<Timestamp>,
-    /// Restarts of all containers.
+    /// The sum of the restart counts of all containers, including init containers.
     pub restarts: u64,
     /// The highest restart count among the regular containers, and among the sidecars. A controller that has too many
     /// Pods uses these counts to choose which ones to delete.
     pub most_restarts: (u32, u32),
-    /// A container waits to be started again after a failure, or has failed.
+    /// Whether a regular container has failed, or waits to be started again after a failure.
     pub failing: bool,
     /// Whether the scheduler has found no node for the Pod.
     pub unschedulable: bool,
-    /// Index among its owner's Pods, once assigned.
+    /// The Pod's index among the Pods of its owner, once it is assigned.
     pub replica_index: Option<u32>,
     /// `metadata.generation`, which grows with each change of the spec, such as a resize.
     pub generation: i64,

@@ -1,4 +1,5 @@
-//! Removes the history of a cluster below a revision, in bounded steps.
+//! Removes the history of a cluster below a revision, in bounded steps. A *cluster* is one of the Kubernetes clusters
+//! that share the store.
 //!
 //! A cluster's *floor* is the oldest revision at which it can be read. From revision r on, a change at r hides the
 //! previous version of its key. So when the floor reaches r, that version can be removed, and so can the tombstone if

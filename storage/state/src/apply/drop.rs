@@ -1,6 +1,7 @@
-//! Drops (deletes) a whole cluster. A row that *marks* it as dropped makes it unreadable at once, and *sweeping* later
-//! removes its rows in bounded steps. In the end the cluster is *forgotten*: only its id stays, in a row that is never
-//! loaded into memory.
+//! Drops (deletes) one of the Kubernetes clusters that share the store.
+//!
+//! A row that *marks* the cluster as dropped makes it unreadable at once, and *sweeping* later removes its rows in
+//! bounded steps. In the end the cluster is *forgotten*: only its id stays, in a row that is never loaded into memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,7 +43,8 @@ impl SweepCursors {
         }
     }
 
-    /// Returns the limit of rows with which the next `Sweep` reads about `bytes_max` at most, or 0 if no rows remain.
+    /// Returns the limit of rows with which the next `Sweep` command reads at most about `bytes_max` bytes, or 0 if no
+    /// rows remain.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -217,8 +219,10 @@ pub(super) fn sweep<S: Store + ?Sized>(
     Ok(())
 }
 
-/// Removes up to `budget` rows between `cursor` and `to`, and returns their number. The newest version of a key is
-/// removed last, so that an older version never counts as the newest in the hash of live rows.
+/// Removes up to `budget` rows between `cursor` and `to`, and returns their number.
+///
+/// The newest version of a key is removed last, so that an older version never counts as the newest in the state's
+/// hash, which covers the newest version of each key.
 fn remove<S: Store + ?Sized>(
     pending: &mut Pending<'_, S>,
     family: Family,

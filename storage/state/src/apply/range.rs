@@ -1,5 +1,8 @@
 //! Supports the delete-range operation of a transaction: validates its bounds, and finds the keys to delete and the key
 //! at which the next delete-range has to continue.
+//!
+//! A key has five parts (cluster, group, resource, namespace and name), and each part ends with a zero byte. Each
+//! version of a key is one row, whose row key is the key followed by the revision.
 
 use bytes::Bytes;
 use quilt_proto::state::{DeleteRange, DeletedRange, op};

@@ -150,7 +150,8 @@ pub fn record(put: &Put, revision: Revision, previous: Option<&Record>, cluster_
     }
 }
 
-/// Inserts the revision in decimal at offset `at`. An offset of 0 leaves the value as it is.
+/// Inserts the revision in decimal at offset `at`, which is how an object gets its `resourceVersion`. An offset of 0
+/// leaves the value as it is.
 fn splice(value: &Bytes, at: u32, revision: Revision) -> Bytes {
     let at = usize::try_from(at).unwrap_or(usize::MAX);
     match (at, value.split_at_checked(at)) {
@@ -163,7 +164,7 @@ fn splice(value: &Bytes, at: u32, revision: Revision) -> Bytes {
 ///
 /// A transaction writes in one cluster, or in the *tenant range*, which holds the objects outside any cluster. Its
 /// compares may use the tenant range in addition, because a write in a cluster depends on the credential of the caller
-/// and on the cluster's entry in the directory of clusters.
+/// and on the cluster's entry in the list of clusters, which are both stored there.
 fn validate(txn: &Txn) -> Result<(String, Vec<Key>), String> {
     if txn.ops.len() > TXN_OPS_MAX || txn.compares.len() > TXN_COMPARES_MAX {
         return Err(format!(
