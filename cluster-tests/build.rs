@@ -1,5 +1,7 @@
-//! Compiles the clients the benchmark speaks with: the operator's key-value service and etcd's, and the sides of a
-//! device plugin and a CSI driver. No `protoc` is needed.
+//! Generates the gRPC code of the benchmarks and tests. No `protoc` is needed.
+//!
+//! The benchmarks get clients for the key-value services of quiltd and etcd. The tests get the servers of a CSI driver,
+//! and both the clients and the servers of the device plugin API.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=../proto/proto/kv.proto");

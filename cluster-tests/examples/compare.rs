@@ -1,4 +1,5 @@
-//! Compares the API, the agent or the controllers of quiltd with those of Kubernetes. `cargo xtask compare` builds and runs it.
+//! Compares the API, the agent or the controllers of quiltd with those of Kubernetes. `cargo xtask compare` builds and
+//! runs this program.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,16 +12,18 @@ use cluster_tests::compare::node::{self, Peer};
 use cluster_tests::compare::{Comparison, RECORDED, Selection};
 
 /// Send the same requests to kube-apiserver and to quiltd, and print where the answers differ. The exit code is 1 if
-/// any difference is not deliberate.
+/// any difference is not listed as deliberate in the repository.
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask compare")]
 struct Arguments {
     #[command(flatten)]
     selection: Selection,
-    /// Run the same Pods on an agent and on a kubelet instead. This needs root. --cases is the number of mutants.
+    /// Run the same Pods on an agent and on a kubelet instead. This needs root. --cases is then the number of Pods that
+    /// are random combinations of the fixed cases.
     #[arg(long, group = "part", conflicts_with_all = ["kinds", "verbose", "output", "upstream", "cache"])]
     node: bool,
-    /// Play the same scenarios against the controllers and schedulers instead. --cases is the number of seeded ones.
+    /// Run the same scenarios on the controllers and schedulers of both instead. --cases is then the number of randomly
+    /// generated scenarios.
     #[arg(long, group = "part", conflicts_with_all = ["kinds", "output", "cache"])]
     controllers: bool,
     #[command(flatten)]
@@ -28,10 +31,10 @@ struct Arguments {
     /// With --node or --controllers, run only these cases. `*` stands for any text.
     #[arg(long = "case", value_name = "NAME", value_delimiter = ',', requires = "part")]
     names: Vec<String>,
-    /// Send the cases of the recording that the tests replay.
+    /// Send the cases of the recording: the stored answers of Kubernetes, with which the tests compare quiltd.
     #[arg(long, conflicts_with_all = ["seed", "cases"])]
     recorded: bool,
-    /// Write that recording. The differences that remain are listed in it as known.
+    /// Write the recording that --recorded uses. The differences that remain are listed in it as known.
     #[arg(long, conflicts_with_all = ["seed", "cases", "kinds"])]
     record: bool,
     /// Print the request and both answers of each case that differs; with --controllers, each scenario that differs.
@@ -43,7 +46,7 @@ struct Arguments {
     /// A directory with etcd and the servers of Kubernetes. By default they are installed from conda-forge.
     #[arg(long, value_name = "DIR", required_unless_present = "node")]
     upstream: Option<PathBuf>,
-    /// Keep upstream's answers here, and start it only for cases that are new.
+    /// Keep the answers of kube-apiserver here, and start that server only for cases that are new.
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
     /// The repository with the objects and the deliberate differences.

@@ -1,7 +1,9 @@
-//! The node's side of a small CSI driver, for the tests of agents. A volume is a directory or a device file in `/var/lib/disks`.
+//! The node's side of a small CSI driver, for the tests of quiltd's node agent. A volume is a directory or a device
+//! file in `/var/lib/disks`.
 //!
-//! The driver is strict: a call in the wrong order fails, and is logged to `/var/lib/disks/wrong`. The file
-//! `HANDLE.CALL` in the same directory has the last request of that kind for a volume.
+//! The driver is strict: a call in the wrong order fails, and is logged to `/var/lib/disks/wrong`. In the same
+//! directory, the files `HANDLE.stage`, `HANDLE.publish` and `HANDLE.expand` have the last request of each kind for the
+//! volume whose id is `HANDLE`.
 
 use std::fmt::Debug;
 use std::fs;

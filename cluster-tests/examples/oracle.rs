@@ -16,13 +16,13 @@ use cluster_tests::{history, oracle};
 struct Arguments {
     /// The history to check. Without it one is recorded.
     file: Option<PathBuf>,
-    /// The kind of load.
+    /// The kind of load: kubernetes, quilt, rollout or full.
     #[arg(long, default_value = "kubernetes")]
     mix: String,
-    /// Steps per second.
+    /// Client actions per second. One action is, for example, a read followed by an update.
     #[arg(long, default_value_t = 60.0)]
     rate: f64,
-    /// The duration.
+    /// How long the load runs.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
     /// Seconds between two kills of the leader; 0 = never.
@@ -34,7 +34,7 @@ struct Arguments {
     /// Pause the leader for three seconds (SIGSTOP) instead of killing it.
     #[arg(long)]
     pause: bool,
-    /// Seconds of one part of the load; 0 = a single part.
+    /// Split the history into parts of this many seconds, and check each part when it ends; 0 = a single part.
     #[arg(long, default_value_t = 0)]
     part: u64,
     /// The number of agents.

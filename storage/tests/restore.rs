@@ -33,9 +33,10 @@ fn saved(dir: &TempDir) -> Vec<u8> {
     bytes
 }
 
-/// A restored directory can be opened, has every object, a log that begins after the given position, and a snapshot for
-/// new replicas. Each restore begins a numbered *epoch*. A second restore into the same or an earlier epoch is refused,
-/// because it would assign revisions again. A restore into a later epoch keeps the old data in a subdirectory.
+/// A restored directory can be opened, has every object, a log that begins after the position in the options of the
+/// restore, and a snapshot for new replicas. Each restore begins a numbered *epoch*. A second restore into the same or
+/// an earlier epoch is refused, because it would assign revisions again. A restore into a later epoch keeps the old
+/// data in a subdirectory.
 #[test]
 fn a_backup_is_restored() {
     let dir = TempDir::new().expect("a directory");

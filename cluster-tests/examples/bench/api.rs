@@ -10,13 +10,13 @@ use serde_json::json;
 
 /// Benchmark the Kubernetes API of three replicas of quiltd, paired with three members of etcd.
 ///
-/// The two sides use the same disk, and get load in turn. The first rows are the CPU time of the servers for each
-/// request, which other work on the host hardly changes. Latencies need an idle host.
+/// The two sides use the same disk, and get load in turn. The first rows of the results are the CPU time of the servers
+/// for each request, which other work on the host hardly changes. Latencies need an idle host.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     options: Options,
-    /// The number of objects in the list.
+    /// The number of objects in the list request that is measured.
     #[arg(long, value_name = "N")]
     objects: Option<u64>,
     /// The number of objects that are read one at a time.

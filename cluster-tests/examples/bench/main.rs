@@ -1,6 +1,7 @@
-//! The benchmarks. `./scripts/bench` builds everything and runs this. To run it directly:
+//! The benchmarks. `./scripts/bench` builds everything and runs this.
 //!
-//! `QUILTD_BIN=target/release/quiltd cargo run --release -p cluster-tests --example bench -- store --etcd /usr/bin/etcd --quick`
+//! To run it directly, set `QUILTD_BIN=target/release/quiltd`, and use a command such as
+//! `cargo run --release -p cluster-tests --example bench -- store --etcd /usr/bin/etcd --quick`.
 #![allow(clippy::print_stdout, reason = "figures are for the person who asked for them")]
 
 mod api;
@@ -16,7 +17,7 @@ use anyhow::Result;
 use clap::Parser;
 use cluster_tests::bench::options::Role;
 
-/// The allocator of quiltd, since the scheduler's decisions are measured in this process.
+/// This program uses the same allocator as quiltd, because it runs and measures the scheduler in its own process.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

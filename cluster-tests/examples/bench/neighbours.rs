@@ -11,8 +11,8 @@ use serde_json::json;
 /// The quiet tenant's p99 beside the offenders should be at most this multiple of its p99 alone.
 const RATIO_GOAL: f64 = 3.0;
 const ROUNDS_QUICK: usize = 50;
-/// The kind of request that the combined latencies leave out. A replica batches heartbeats for 250 ms, so they would be
-/// the p99 and hide every shorter delay.
+/// The kind of request that the combined latencies leave out. A replica batches the heartbeats of nodes for 250 ms, so
+/// their latency would be the p99 and hide every shorter delay.
 const BATCHED_REQUEST: &str = "heartbeat";
 
 /// Measure a quiet tenant alone, and beside four tenants that send slow, huge and frequent requests to every route.
@@ -47,7 +47,8 @@ pub(crate) async fn run(Arguments { quick, common }: Arguments) -> Result<()> {
     common.write_rows(&rows, &build, json!({"replicas": plan.replicas, "peak_mib": report.peak_mib}))
 }
 
-/// Returns a row for all requests together, a row for each phase, and a row for each kind of request.
+/// Returns the rows of the results: one for all requests together, one for each phase (a part of the run with one kind
+/// of overload), and one for each kind of request.
 fn list_rows(Report { alone, beside, .. }: &Report) -> Option<Vec<Row>> {
     let compare = |name: String, ours: f64, alone: f64| Row::of(name, "ms", &[Pair { ours, peer: Some(alone) }]);
 

@@ -10,7 +10,8 @@ use serde_json::json;
 
 /// Measure quiltd agent with real containers, and then kubelet, kube-proxy and CoreDNS on the same containerd.
 ///
-/// Both run on hosts in namespaces of this machine, which needs root. Their files are in memory.
+/// Both run on simulated hosts, which are Linux namespaces on this machine and need root. The hosts' files are in
+/// memory.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]

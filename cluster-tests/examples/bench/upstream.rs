@@ -13,8 +13,8 @@ use serde_json::json;
 /// Compare three replicas with three etcd, three kube-apiserver, a controller manager and a scheduler.
 ///
 /// Both sides get the same work in turn, for short periods (slices), from clients that decode and check the answers.
-/// Most rows are the CPU time of all servers for one operation. Each row is printed when it is done. The rows
-/// `kubelets` and `failover-pods` take more than half of the time.
+/// Most rows of the results are the CPU time of all servers for one operation. Each row is printed when it is done. The
+/// rows `kubelets` and `failover-pods` take more than half of the time.
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("Rows: {}", upstream::names().collect::<Vec<_>>().join(", ")))]
 pub(crate) struct Arguments {
@@ -44,11 +44,11 @@ pub(crate) struct Arguments {
     /// The number of idle clusters [default: 1000]. Upstream gets as many namespaces.
     #[arg(long, value_name = "N")]
     clusters: Option<usize>,
-    /// Count the instructions of a single replica with valgrind, at the sizes of --quick. Fail if a row has a tenth more than
-    /// this file records.
+    /// Count the CPU instructions of a single replica with valgrind, at the sizes of --quick. Fail if a row has a tenth
+    /// more than this file records.
     #[arg(long, value_name = "FILE", group = "peer")]
     instructions: Option<PathBuf>,
-    /// Write the counts into that file instead.
+    /// Write the counts into the file of --instructions instead of comparing them.
     #[arg(long, requires = "instructions")]
     record: bool,
     /// A directory with etcd, kube-apiserver, kube-controller-manager and kube-scheduler. By default they are installed

@@ -30,8 +30,8 @@ const fn writer(manager: &str) -> Writer<'_> {
     Writer { manager, subresource: "", now: "2026-01-01T00:00:00Z" }
 }
 
-/// Checks that a patched object passes the checks of any decoded object, and that a merge patch changes nothing the
-/// second time.
+/// Checks that a patched object passes `check_object`, as every decoded object must, and that a merge patch changes
+/// nothing the second time.
 pub(crate) fn check(patch_type: PatchType, input: &[u8]) -> Option<()> {
     let patch = |current| patch::apply(kind(), patch_type, current, input, FieldValidation::Warn);
     let patched = patch(&DEPLOYMENT).ok()?.object;

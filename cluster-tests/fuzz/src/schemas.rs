@@ -20,8 +20,8 @@ static EVERY_TYPE: LazyLock<[Value; 2]> = LazyLock::new(|| {
     serde_json::from_slice(&crate::paragraphs(include_str!("../seeds/schema.txt"))[0]).expect("a schema and a value")
 });
 
-/// The input is a JSON list with the schema of `spec` and its value. If the definition is accepted, the value must pass
-/// the checks of any decoded object.
+/// The input is a JSON list with the schema of `spec` and its value. If a definition with that schema is accepted, an
+/// object with that value must pass `check_object`, as every decoded object must.
 pub(crate) fn check_schema(input: &[u8]) -> Option<()> {
     let [schema, spec]: [Value; 2] = serde_json::from_value(document::parse(input).ok()?.value).ok()?;
     let definition = json!({"metadata": {"name": "things.example.com"}, "spec": {

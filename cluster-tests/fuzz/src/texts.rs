@@ -1,4 +1,5 @@
-//! Fuzz targets for short texts: cron schedules, durations, quantities, selectors, JSON paths and tokens.
+//! Fuzz targets for short texts: cron schedules, durations, environment files, quantities, selectors, JSON paths and
+//! tokens.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

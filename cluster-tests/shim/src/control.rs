@@ -66,7 +66,8 @@ extern "C" fn begin() {
 
 fn word_at(index: usize) -> Option<&'static AtomicU64> {
     let words = MAPPED.load(Ordering::Acquire);
-    // SAFETY: the mapping has LENGTH bytes, is never unmapped, and is shared memory that is only touched by atomics here.
+    // SAFETY: the mapping has LENGTH bytes, is never unmapped, and is shared memory that is only touched by atomics
+    // here.
     (!words.is_null() && index < LENGTH / 8).then(|| unsafe { &*words.add(index) })
 }
 

@@ -1,5 +1,7 @@
-//! Replaces the C library's functions that open, write and sync files. Each behaves like the original, unless the test
-//! harness has set a fault in the control file.
+//! Replaces the C library's functions that open, write and sync files, or report free space.
+//!
+//! Each behaves like the original, unless the test harness has set a fault in the *control file*, through which the
+//! harness controls this preloaded library.
 
 use std::sync::atomic::Ordering;
 

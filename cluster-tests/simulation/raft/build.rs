@@ -1,5 +1,5 @@
-//! Compiles the peer service as `quilt-raft` does, and copies the sources of that crate. It plants bugs in the copy, to
-//! test that the simulation catches them.
+//! Generates the gRPC service between replicas as `quilt-raft` does, and copies the sources of that crate. It plants
+//! bugs in the copy, to test that the simulation catches them.
 
 #[expect(unreachable_pub, reason = "the library exports it")]
 #[path = "src/mutants.rs"]

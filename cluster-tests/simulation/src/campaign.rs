@@ -22,7 +22,7 @@ pub struct Verdict {
     pub violation: Option<Violation>,
     /// A hash of everything that happened. It is the same for the same seed and options.
     pub trace_hash: u64,
-    /// The number of lines in the trace.
+    /// The number of lines in the trace, which lists everything that happened.
     pub lines: u64,
     pub simulated: Duration,
     pub tally: Tally,

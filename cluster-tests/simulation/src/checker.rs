@@ -88,7 +88,7 @@ impl Checker {
         }
     }
 
-    /// Adds a line to the trace that no invariant checks, such as a fault or a phase.
+    /// Adds a line to the trace that no invariant checks, such as an injected fault or the start of a phase of the run.
     pub(crate) fn note(&self, what: &str) {
         self.state.lock().note(what);
     }

@@ -1,7 +1,8 @@
 //! Drills: simulations that repeat one fault on three replicas and measure its cost. The random simulations show that
 //! nothing forbidden happens under any fault; drills show how fast the control plane recovers.
 //!
-//! *Cluster time* is the clock that leaders stamp on log entries.
+//! *Cluster time* is the clock that leaders stamp on log entries. *Real time* here is the simulation's own virtual
+//! time, which no fault of a clock affects.
 
 use std::sync::Arc;
 use std::time::Duration;

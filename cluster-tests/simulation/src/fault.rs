@@ -27,8 +27,8 @@ pub enum Fault {
     Cut,
     /// The network is partitioned in two.
     Partition,
-    /// A leader receives nothing and soon sends nothing either, until another replica leads. Then the peers' delayed
-    /// messages arrive one peer after the other.
+    /// A leader receives nothing and soon sends nothing either, for long enough that another replica can be elected.
+    /// Then the peers' delayed messages arrive one peer after the other.
     IsolateLeader,
     /// Some connections to or from one replica cannot be opened. Open connections keep working.
     Firewall,
@@ -52,7 +52,7 @@ pub enum Fault {
     ClockJump,
     /// A process restarts quickly.
     Restart,
-    /// The links of one replica get a delay within the supported round trip, and keep it.
+    /// The links of one replica get a delay of 20 to 100 ms, which quiltd must tolerate, and keep it.
     SlowLinks,
     /// A fault that never heals. It is never drawn at random: a world with such a fault has no other.
     Lasting(Lasting),
@@ -347,8 +347,9 @@ impl FaultInjector {
         node.disk.set_sync_model(SyncModel { sync_us: self.sim.plan.sync_us, fail_next: false });
     }
 
-    /// Isolates a leader, at first only for incoming messages, until another replica is elected. Then the old leader
-    /// receives what its peers had sent, from one peer after the other, and from the new leader last.
+    /// Isolates a leader, at first only for incoming messages, and then fully for 1 to 3 s, in which another replica
+    /// can be elected. Then the old leader receives what its peers had sent, from one peer after the other, and from
+    /// the new leader last.
     async fn isolate_leader(&mut self) {
         let Some(leader) = self.sim.leader() else { return };
         let id = leader.id;

@@ -20,7 +20,8 @@ use crate::{health, majority};
 const GOOD: LinkLimits = LinkLimits { delay: Duration::ZERO, bits_per_second: None, packet_bytes_max: None };
 const WRONG_MTU: LinkLimits = LinkLimits { packet_bytes_max: Some(8_000), ..GOOD };
 const LARGE_BYTES: usize = 900_000;
-/// The size of a write that exceeds the MTU, and is applied on a blocking thread.
+/// The size of a write that exceeds the packet size of `WRONG_MTU`, and is large enough that a replica applies it on a
+/// blocking thread.
 const MEDIUM_BYTES: usize = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

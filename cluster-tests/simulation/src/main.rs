@@ -14,6 +14,9 @@ use clap::Parser;
 use simulation::{Fault, Lasting, Options, Pace, Report, mutants, replay, run, seeds};
 
 /// Runs whole control planes in virtual time, from seeds.
+///
+/// A world is the simulated run of one seed, and its trace lists everything that happened in it. Its pace (busy, usual
+/// or quiet) says how often requests and faults occur.
 #[derive(Parser)]
 #[command(name = "simulate")]
 struct Args {

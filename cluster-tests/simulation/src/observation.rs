@@ -1,5 +1,8 @@
 //! [`Observation`] is one thing that happened in a simulated control plane. Disks, clients and watchers report
 //! observations, and the invariants check them.
+//!
+//! A watch's *position* is the revision up to which it has delivered all events. The *floor* is the oldest revision
+//! that a compaction of history leaves.
 
 use bytes::Bytes;
 use quilt_proto::Event;

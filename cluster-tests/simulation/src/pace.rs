@@ -1,6 +1,6 @@
 //! [`Pace`] says how much happens in a world per second, and how long the world runs. A *world* is one simulated run of
 //! a control plane, determined by a random seed. Short, dense worlds find races. Long worlds find bugs in what takes
-//! time: retention, expiry, sessions that end, clocks that drift apart.
+//! time, such as the retention of history, the expiry of keys, and clocks that drift apart.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +9,7 @@ use quilt_test_support::Rng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pace {
-    /// Several requests and a fault every few seconds.
+    /// Several requests a second, and a fault every few seconds.
     Busy,
     /// A request every few seconds, a fault every half minute, for ten times as long.
     Usual,

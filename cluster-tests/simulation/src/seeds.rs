@@ -15,13 +15,13 @@ pub struct Kept {
     pub seed: u64,
     /// Virtual seconds under faults at the fastest pace. At a slower pace the run takes a multiple of this.
     pub seconds: u64,
-    /// The pace at which the seed failed, unless that is the seed's own pace.
+    /// The pace at which the seed failed. `None` stands for the seed's own pace.
     pub pace: Option<Pace>,
     pub why: String,
 }
 
-/// Reads all kept seeds of a directory. Each file has the lines `seed = N`, `seconds = N`, `why = text` and, if it was
-/// not the seed's own, `pace = busy`.
+/// Reads all kept seeds of a directory. Each file has the lines `seed = N`, `seconds = N`, `why = text` and optionally
+/// a line such as `pace = busy`. Without that line the seed runs at its own pace.
 pub fn kept(dir: &Path) -> Result<Vec<Kept>> {
     let mut names: Vec<_> = std::fs::read_dir(dir)
         .with_context(|| format!("reading {}", dir.display()))?

@@ -32,7 +32,7 @@ impl Trace {
         self.mix(&[kind, replica, index, term, revision, cluster_ms, hash.0, hash.1]);
     }
 
-    /// Adds a fault or a phase.
+    /// Adds a line of free text, such as an injected fault or the start of a phase of the run.
     pub(crate) fn note(&mut self, now_ns: u64, what: &str) {
         self.lines += 1;
         self.mix(&[now_ns, 1, xxh3_64(what.as_bytes())]);

@@ -12,8 +12,8 @@ use clap::ValueEnum;
 use simulation::seeds::kept;
 use simulation::{Fault, Lasting, Options, Pace, drill, mutants, run, simulate};
 
-/// The storage test suite of openraft passes on the simulated disk as it does on RocksDB. It includes the case of
-/// openraft #1892.
+/// The storage test suite of openraft passes on the simulated disk as it does on RocksDB. One of its cases starts Raft
+/// with a state that contradicts the log (openraft #1892).
 #[test]
 fn openraft_suite_on_the_modelled_disk() {
     assert_eq!(simulation::suite(), Ok(()));
@@ -171,8 +171,8 @@ fn the_page_has_every_rule() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// Fifty leaders die, each after 20 s without a write. Cluster time falls behind real time by less than 10 ms each
-/// time, and the next write takes a tenth of a leader's lease.
+/// Fifty leaders die, each after 20 s without a write. Cluster time falls behind real time by at most 10 ms for each
+/// death on average. The median write after a death takes at most 25 ms, far less than a leader's lease.
 #[test]
 fn cluster_time_continues_when_leaders_die() {
     let cost = drill::leaders_die(1, 50, Duration::from_secs(20));
@@ -194,8 +194,8 @@ fn history_is_removed_when_leaders_die() {
     assert!(cost.floor > 0, "{cost:?}");
 }
 
-/// Whichever follower has the shorter log, one election replaces a killed leader, and no write or read waits for a lease
-/// or a timeout.
+/// Whichever follower has the shorter log, one election replaces a killed leader, and no write or read waits for a
+/// lease or a timeout.
 #[test]
 fn a_killed_leader_is_replaced_at_once() {
     let cost = drill::leaders_die_ahead_of_a_follower(1, 20);
@@ -216,8 +216,8 @@ fn a_reset_connection_changes_no_leader() {
     }
 }
 
-/// On hosts whose threads wait up to half a second for a CPU, writes succeed. There is an election or two until
-/// the delays are known, and none after that.
+/// On hosts whose threads wait up to half a second for a CPU, writes succeed. At most two elections happen in ten
+/// minutes, because the replicas adapt their timeouts to the delays that they measure.
 #[test]
 fn starved_hosts_keep_their_leader() {
     for seed in 1..6 {

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// Runs `work`, and returns the CPU time that this thread has spent on it.
 ///
 /// # Panics
-/// The kernel has no `/proc/thread-self/schedstat`.
+/// Panics if the kernel does not provide `/proc/thread-self/schedstat`.
 pub fn measure_cpu_time(work: impl FnOnce()) -> Duration {
     let before = read_cpu_time();
     work();
@@ -15,10 +15,11 @@ pub fn measure_cpu_time(work: impl FnOnce()) -> Duration {
 
 /// Returns the CPU time that this thread has used since it started.
 fn read_cpu_time() -> Duration {
-    // Linux updates the count only at a timer tick or when the thread leaves its CPU, which the sleep forces.
+    // Linux updates a thread's CPU time in `schedstat` only at a timer tick or when the thread leaves its CPU. Sleeping
+    // makes the thread leave its CPU, so the value that is read next is up to date.
     std::thread::sleep(Duration::from_millis(1));
 
-    // The first field is the number of nanoseconds on a CPU.
+    // The first field of the file is the time that the thread has run on a CPU, in nanoseconds.
     let counts = std::fs::read_to_string("/proc/thread-self/schedstat").expect("the kernel's scheduler statistics");
     let nanos = counts.split_ascii_whitespace().next().and_then(|field| field.parse().ok());
     Duration::from_nanos(nanos.expect("a number of nanoseconds"))

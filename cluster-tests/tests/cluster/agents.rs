@@ -1,4 +1,6 @@
 //! Tests that the heartbeats of many simulated nodes survive the loss of the leader.
+//!
+//! A *placement* is one instance of a workload of the Quilt API, assigned to a node.
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use serde_json::json;
 const NODES: usize = 300;
 const WORKLOADS: usize = 6;
 const REPLICAS: usize = 100;
-/// A node is not ready after this time without a heartbeat. Its placements then move at once.
+/// A node is not ready after this time without a heartbeat. Its placements then move to other nodes at once.
 const SILENCE: Duration = Duration::from_secs(10);
 const HEARTBEAT: Duration = Duration::from_secs(1);
 

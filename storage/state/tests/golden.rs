@@ -1,7 +1,7 @@
 //! Replays logs of earlier releases: the same entries must always give the same outcomes, revisions and rows.
 //!
 //! Each log is a text file in `golden/`. A line has an entry, the hash of its outcomes, the revision after it, and the
-//! hash of the live rows after it. Files are only ever added.
+//! hash of the state's current rows after it. New logs are added, but an existing log is never changed.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "golden logs are files")]
 
 use std::fmt::Write as _;
@@ -36,7 +36,8 @@ impl Replay {
         Self { machine: Machine::open(Arc::clone(&store)).expect("opens"), store, index: 0 }
     }
 
-    /// Applies an entry. Returns what the golden log has after it: hash of outcomes, revision and hash of live rows.
+    /// Applies an entry. Returns what the golden log has after it: the hash of the outcomes, the revision, and the hash
+    /// of the current rows.
     fn apply(&mut self, entry: Entry) -> String {
         self.index += 1;
         let position = Position { index: self.index, term: 1 + self.index / 100, leader: 1 };

@@ -1,10 +1,12 @@
-//! Compares the machine with a simple model. For any sequence of commands in several clusters, outcomes, revisions and
-//! events are those that the model predicts, the rows are consistent, every readable revision stays the same, replaying
-//! the log in other batches gives the same rows, and history leads from any readable revision to the latest one.
+//! Compares the state machine with a simple model. For any sequence of commands in several clusters, outcomes,
+//! revisions and events are those that the model predicts, the rows are consistent, every readable revision stays the
+//! same, replaying the log in other batches gives the same rows, and history leads from any readable revision to the
+//! latest one.
 //!
 //! A cluster's *floor* is its oldest readable revision. A *dropped* cluster is deleted, and *sweeps* remove its rows.
-//! *Cluster time* is the time stamped on log entries. An *audit* recomputes the state's hash from its rows. A new
-//! *epoch* begins when a backup is restored.
+//! Then it can be *forgotten*, after which only its id is left. A *session* keeps the outcomes of recent requests, so
+//! that a repeated request is applied only once. *Cluster time* is the time stamped on log entries. An *audit*
+//! recomputes the state's hash from its rows. A new *epoch* begins when a backup is restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,13 +47,14 @@ enum Act {
     TwoRanges {
         middle: u8,
     },
-    /// Puts a key if it exists, or if it is absent.
+    /// Puts a key on the condition that it exists or, if `expect_present` is false, that it is absent.
     Guarded {
         key: u8,
         expect_present: bool,
         value: u8,
     },
-    /// Compares with the key's last written revision minus `before`, whether it has expired or not.
+    /// Puts a key if it is at an expected revision. That is the revision of the key's last write minus `before`, even
+    /// if the key has expired.
     Swap {
         key: u8,
         before: u64,
@@ -665,8 +668,8 @@ proptest! {
         }
     }
 
-    /// A new epoch has the same objects, but no history, no sessions, and none of the keys to forget. Entries can be
-    /// applied to it as to any state.
+    /// A new epoch has the same objects, but no history, no sessions, and none of the keys that the option `forget`
+    /// selects. Entries can be applied to it as to any state.
     #[test]
     fn a_new_epoch_keeps_the_objects_only(acts in acts(), forgotten in 0..6_u8, jump in 0..200_u64) {
         let World { store, machine, model, .. } = World::after(&acts);

@@ -1,6 +1,8 @@
 //! [`Judge`]: rates the scheduler's choices of nodes by the formulas that Kubernetes documents for its default plugins.
 //! It also checks that each choice obeys the Pod's hard constraints. It counts the used resources by itself, so it also
 //! finds errors in the scheduler's counts.
+//!
+//! A *host* is a node of the benchmark's made-up cluster. An *application* is a set of identical Pods.
 
 use std::collections::HashMap;
 

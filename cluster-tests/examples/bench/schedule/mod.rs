@@ -11,9 +11,10 @@ use serde_json::json;
 
 /// Measure how fast Pods get their nodes, and what that costs.
 ///
-/// First the decisions alone, on a made-up cluster in memory: how many a second, and how close they are to the best ones
-/// by the formulas of Kubernetes' default plugins. Then three replicas with simulated nodes: Pods of Deployments until they
-/// are ready, and a backlog of Pods until they are bound.
+/// The first part measures only the scheduler's decisions, on a made-up cluster in memory: how many it makes a second,
+/// and how close they are to the best ones by the formulas of Kubernetes' default plugins. The second part uses three
+/// replicas with simulated nodes. It measures Pods of Deployments until they are ready, and a backlog of Pods until
+/// they are bound.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! The bugs planted into `quilt-raft`, as changes to a copy of its sources. `simulation::mutants` has the seeds that catch them.
+//! The bugs planted into `quilt-raft`, as changes to a copy of its sources. `simulation::mutants` has the random seeds
+//! whose simulated runs catch them.
 //!
 //! When a change of `raft/` removes an expression that a bug replaces, the build names the bug: adapt it here.
 
@@ -19,7 +20,8 @@ const QUORUM_ROUND: &str = "TypeConfig::timeout(ROUND_TIMEOUT, raft.get_read_lin
 
 pub const MUTANTS: &[Mutant] = &[
     // Reads.
-    // A leader that a quorum acknowledged a moment ago answers without asking again, even during a transfer (openraft #1747).
+    // A leader that a quorum acknowledged a moment ago answers a read without asking the quorum again, even during a
+    // transfer of leadership (openraft #1747).
     mutant(
         "lease read during a transfer",
         "request/read.rs",
@@ -99,7 +101,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("leader that nobody can dial stays", "health/progress.rs", STEP_DOWN, "false"),
     mutant("failed dial of the data connection ignored", "health/progress.rs", STEP_DOWN, "false"),
     mutant("joiner with a full disk promoted", "leader/membership.rs", "report.room > Some(Room::Enough)", "false"),
-    // Lasting faults.
+    // Faults that never heal.
     mutant("leader that cannot commit stays", "health/progress.rs", STEP_DOWN, "false"),
     mutant(
         "ready whenever reads are confirmed",

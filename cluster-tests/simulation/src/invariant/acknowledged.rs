@@ -1,5 +1,5 @@
-//! Invariant: a transaction that was acknowledged to a client is in the history, at the revisions that the client was
-//! given, and its preconditions (compares) held there.
+//! Invariant: a transaction that was acknowledged to a client is in the history of applied changes, at the revisions
+//! that the client was given, and its preconditions (compares) held there.
 
 use std::collections::BTreeMap;
 

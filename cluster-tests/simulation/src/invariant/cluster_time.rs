@@ -1,5 +1,8 @@
 //! Invariant: *cluster time*, the clock that leaders stamp on log entries, passes as fast as real time, whatever wall
-//! clocks do and whichever replica leads. A key with a TTL is not deleted before that time has passed.
+//! clocks do and whichever replica leads.
+//!
+//! A key with a TTL is not deleted before it has expired in cluster time. *Real time* here is the simulation's own
+//! virtual time, which no fault of a clock affects.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +23,8 @@ const STEP_MS_MAX: u64 = 30_000;
 
 /// How slowly cluster time may pass: a monotonic clock that is 10 % too slow.
 const SLOWEST_PERMILLE: u64 = 890;
-/// How far a leader may be behind the cluster time it has applied: another leader that had just started may have led in
-/// between.
+/// How far a leader's stamp may be behind the last cluster time that it has applied plus the time since then. Another
+/// replica that had just started may have led in between.
 const LOST_MS_MAX: u64 = 2_000;
 
 #[derive(Default)]

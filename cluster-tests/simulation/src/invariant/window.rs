@@ -1,4 +1,4 @@
-//! Invariant: the history of changes is kept for the promised time, unless an operator compacts it earlier. So no watch
+//! Invariant: the history of changes is kept for the promised 75 s, unless an operator compacts it earlier. So no watch
 //! from a more recent revision is refused.
 
 use super::{Facts, Invariant};

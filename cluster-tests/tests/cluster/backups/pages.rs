@@ -11,8 +11,8 @@ use cluster_tests::pages::{self, Page};
 
 /// Starts SeaweedFS on loopback. nginx serves it to the hosts as `https://s3.example.org`.
 ///
-/// Without `-master.port.grpc`, the master redirects the other components to itself. If one of them reconnects too quickly,
-/// both then spin for as long as they run (seaweedfs/seaweedfs#10892).
+/// Without `-master.port.grpc`, the master redirects the other components to itself. If one of them reconnects too
+/// quickly, that component and the master then spin for as long as they run (seaweedfs/seaweedfs#10892).
 const START_STORE: &str = r#"
 mkdir weed
 echo '{"identities": [{"name": "quiltd", "actions": ["Admin", "Read", "List", "Write"],
