@@ -17,8 +17,8 @@ use crate::snapshot::{NodeLedger, Snapshot};
 use crate::soft_rules::SoftRules;
 use crate::spread;
 
-/// The search ends when it has found this many nodes that meet the Pod's preferences equally well. The least used nodes
-/// of each zone and size come first.
+/// The search ends when it has found this many nodes that meet the Pod's preferences equally well. Nodes are grouped by
+/// zone, size, readiness and taints, and the least used nodes of each group are examined first.
 const ENOUGH: usize = 12;
 
 pub(crate) struct Search<'a> {
@@ -124,7 +124,7 @@ impl<'a> Search<'a> {
         best.map(|(_, node)| node)
     }
 
-    /// Decides when the search examines the nodes of a group.
+    /// Decides when the search examines a group of nodes, which share their zone, readiness and taints.
     fn turn(&self, group: &NodeGroup) -> GroupVisit {
         let is_untolerated = |taint: &&Taint| !taint.is_tolerated(&self.pod.tolerations);
         if group.taints.iter().filter(is_untolerated).any(Taint::is_hard) || !self.others.permit_zone(&group.zone) {
@@ -200,7 +200,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Costs of a node, its creation and its name. The lowest wins.
+/// The costs of a node, the revision at which it was created, and its name. The lowest rank wins.
 type Rank<'a> = ([u64; COSTS.len()], Revision, &'a str);
 
 /// Whether no node that is examined later can have lower costs than these. The node of the replaced Pod (`home`) is
@@ -212,8 +212,8 @@ fn is_unbeatable(costs: &[u64; COSTS.len()], home: Option<&str>, node: &Node) ->
     home == Some(node.name.as_str()) || between.iter().all(|cost| *cost == 0)
 }
 
-/// How many of the nodes that take a Pod Kubernetes' scheduler compares: all in a small cluster, a share of 5 to 50 % in a
-/// large one.
+/// How many of the nodes that take a Pod Kubernetes' scheduler compares: all in a small cluster, a share of 5 to 50 %
+/// in a large one.
 fn compared_by_kubernetes(nodes: usize) -> usize {
     let percent = 50_usize.saturating_sub(nodes / 125).max(5);
     (nodes * percent / 100).max(100)

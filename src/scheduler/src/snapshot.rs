@@ -1,5 +1,7 @@
 //! [`Snapshot`] is the scheduler's in-memory view of one cluster: nodes, Pods, and what the Pods use on each node. It
 //! is kept up to date change by change.
+//!
+//! A Pod has *ended* when all its containers have ended. An *owner* is a Pod's managing controller.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +30,7 @@ pub struct NodeLedger {
     pub footprint: Footprint,
     /// Pods that have not ended.
     pub pods: i64,
-    /// Pods that are not being deleted.
+    /// The number of Pods that are not being deleted, including those that have ended.
     pub placements: u32,
     /// The number of Pods of each owner that are not being deleted, keyed by the owner's uid.
     pub by_owner: HashMap<Arc<str>, u32>,
@@ -56,11 +58,12 @@ pub struct Snapshot {
     /// How many nodes have been removed.
     removed: u64,
     pods: HashMap<Arc<Key>, Box<Pod>>,
-    /// The Pod that was put last.
+    /// The Pod that was most recently added or updated.
     recent: Option<Arc<Key>>,
     by_uid: HashMap<Arc<str>, Arc<Key>>,
     by_owner: HashMap<Arc<str>, BTreeSet<Arc<Key>>>,
-    /// The replica indexes that the Pods of each owner have.
+    /// The *replica indexes* in use, by the owner's uid. They are the numbers from 0 that the scheduler gives to the
+    /// Pods of an owner.
     indexes: HashMap<Arc<str>, Indexes>,
     /// The Pods that are bound to each node.
     by_node: HashMap<String, BTreeSet<Arc<Key>>>,
@@ -71,8 +74,7 @@ pub struct Snapshot {
     /// The number of bound Pods of each priority, without ended ones.
     priorities: BTreeMap<i64, usize>,
     ledgers: HashMap<String, NodeLedger>,
-    /// The uid of each `ReplicaSet`'s Deployment. All Pods of a Deployment share one sequence of replica indexes, the
-    /// numbers from 0 that the scheduler gives to the Pods of an owner.
+    /// The uid of each `ReplicaSet`'s Deployment. All Pods of a Deployment share one sequence of replica indexes.
     parents: HashMap<String, String>,
     /// The uids of each Deployment's `ReplicaSet`s.
     children: HashMap<String, BTreeSet<String>>,
@@ -105,7 +107,8 @@ impl Snapshot {
         }
     }
 
-    /// Counts the Pods of a node in the domains where it is now, and no longer where it was.
+    /// Moves the Pods of a changed node from the counts of its `old` topology domains, such as its zone, to the counts
+    /// of its `new` ones.
     fn count_peers_again(&mut self, name: &Arc<str>, old: Option<&Node>, new: Option<&Node>) {
         if old.zip(new).is_some_and(|(old, new)| old.labels == new.labels && old.taints == new.taints) {
             return;
@@ -145,14 +148,15 @@ impl Snapshot {
         true
     }
 
-    /// Sets an object of a storage kind, or removes it. Returns whether that makes a difference.
+    /// Adds or updates a storage object, such as a PersistentVolumeClaim, or removes it if `object` is `None`. Returns
+    /// whether anything that the scheduler uses has changed.
     pub fn put_storage(&mut self, key: &Key, object: Option<&Value>) -> bool {
         let is_changed = self.volumes.put(key, object);
         self.last_change += u64::from(is_changed);
         is_changed
     }
 
-    /// A copy without what depends on the order of the changes.
+    /// Returns a copy without the fields that depend on the order of the changes, so that tests can compare snapshots.
     #[cfg(test)]
     pub(crate) fn forget_history(&self) -> Self {
         Self {
@@ -174,7 +178,8 @@ impl Snapshot {
         self.by_change.insert(self.last_change, Arc::clone(node));
     }
 
-    /// The number of the last change of a node, or of what Pods use there.
+    /// The sequence number of the last change of a node, of what Pods use there, of a namespace's labels or of a
+    /// storage object.
     #[must_use]
     pub const fn last_change(&self) -> u64 {
         self.last_change
@@ -304,7 +309,7 @@ impl Snapshot {
         }
     }
 
-    /// Changes what Pods use on a node, and updates the node's position in the order.
+    /// Changes what Pods use on a node, and updates the node's position in the order in which nodes are examined.
     fn change_ledger(&mut self, node: &str, change: impl FnOnce(&mut NodeLedger)) {
         let ledger = self.ledgers.entry(node.to_owned()).or_default();
         change(ledger);
@@ -358,8 +363,8 @@ impl Snapshot {
         self.order.by_load().filter_map(|name| self.nodes.get(name))
     }
 
-    /// Returns nodes round-robin from the groups of similar nodes, the least used first. Nodes that the Pod's
-    /// `nodeSelector` does not match may be left out.
+    /// Returns nodes round-robin from the groups of similar nodes, the least used first. `turn` says whether a group
+    /// comes first, last or never. Nodes that the Pod's `nodeSelector` does not match may be left out.
     pub fn nodes_in_turns(&self, pod: &Pod, turn: impl Fn(&NodeGroup) -> GroupVisit) -> impl Iterator<Item = &Node> {
         self.order
             .in_turns(turn, LabelFilter::from_labels(&pod.node_selector), self.last_change)

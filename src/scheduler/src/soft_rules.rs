@@ -17,15 +17,16 @@ use crate::snapshot::{NodeLedger, Snapshot};
 
 #[derive(Debug, Default)]
 pub struct SoftRules<'a> {
-    /// Counts of Pods that attract this Pod. A negative weight means that either side prefers to avoid the other.
+    /// For each affinity term, its weight and the number of Pods in each domain that attract this Pod. A negative
+    /// weight means that this Pod prefers to avoid those Pods, or that they prefer to avoid it.
     peers: Vec<(i64, DomainCounts<'a>)>,
     spread: Vec<SoftSpread<'a>>,
     /// The default spread, for a Pod without a constraint of its own.
     spread_by_default: Option<DefaultSpread<'a>>,
     /// Whether the Pod is attracted to some nodes, rather than only avoiding some.
     for_some_nodes: bool,
-    /// Whether the Pod is to be spread over domains that are neither nodes nor zones. The best node may then be
-    /// anywhere in the order of the search.
+    /// Whether the Pod is to be spread over domains that are neither nodes nor zones. The best node may then be the
+    /// last one examined, so the search for a node must not stop after a few good ones.
     pub(crate) needs_full_search: bool,
 }
 

@@ -1,5 +1,7 @@
-//! Spreads the Pods of one owner evenly again after nodes have joined. That happens only on request: Pods stay where
-//! they are otherwise.
+//! Spreads the Pods of one owner evenly again after nodes have joined. This file counts the moves that are needed, and
+//! checks the new node of each moved Pod.
+//!
+//! Pods are moved only on request. Otherwise they stay where they are.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

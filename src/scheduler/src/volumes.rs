@@ -19,8 +19,8 @@ use crate::pod::Pod;
 const UNBOUND: &str = "pod has unbound immediate PersistentVolumeClaims";
 const MISSING_VOLUME: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
 const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
-/// The labels by which a volume without node affinity says where it is. Each is paired with its current name, which a
-/// node may have instead.
+/// The labels by which a volume without node affinity says where it is. Each is paired with the label's non-deprecated
+/// name, which a node may have instead.
 const ZONE_LABELS: [(&str, &str); 4] = [
     (ZONE, ZONE),
     (REGION, REGION),
@@ -130,7 +130,8 @@ fn remove_one<K: Hash + Eq, T: PartialEq>(map: &mut HashMap<K, Vec<T>>, key: &K,
 }
 
 impl VolumeIndex {
-    /// Sets an object of a storage kind, or removes it. Returns whether that makes a difference.
+    /// Adds or updates a storage object, such as a PersistentVolumeClaim, or removes it if `object` is `None`. Returns
+    /// whether anything that the scheduler uses has changed.
     pub(crate) fn put(&mut self, key: &Key, object: Option<&Value>) -> bool {
         let name = key.parts().name.to_owned();
         match key.parts().resource {
@@ -154,7 +155,7 @@ impl VolumeIndex {
         }
     }
 
-    /// Counts a bound Pod.
+    /// Records that a Pod that is bound to a node uses its claims there.
     pub(crate) fn add(&mut self, pod: &Pod) {
         for claim in &*pod.claims {
             self.users.entry(claim.clone()).or_default().push(pod.node.to_string());

@@ -1,5 +1,5 @@
-//! Applies add-ons to the built-in cluster: the manifests that are compiled into the program, and the files in
-//! `--addon-dir`, which are applied again whenever they change.
+//! Applies add-ons to the built-in cluster, which is named `default`. Add-ons are the manifests that are compiled into
+//! the program, and the files in `--addon-dir`, which are applied again whenever they change.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ struct AddOnFile {
     error: LastError,
 }
 
-/// Logs an error only if it is new.
+/// The text of the error that was logged last, so that a repeated error is logged only once.
 #[derive(Default)]
 struct LastError(String);
 

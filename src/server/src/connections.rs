@@ -236,7 +236,8 @@ impl Connection {
         InRequest(Arc::clone(self))
     }
 
-    /// Creates the extension for the requests of this connection. It does not keep the connection open.
+    /// Creates the request extension with which a handler counts this connection against the request's holder. The
+    /// extension does not keep the connection open.
     pub(crate) fn create_extension(self: &Arc<Self>) -> ClientConnection {
         let connection = Arc::downgrade(self);
         ClientConnection(Arc::new(move |holder| connection.upgrade().map_or(Ok(()), |open| open.count_against(holder))))
@@ -342,7 +343,8 @@ impl Drop for Connection {
 pub(crate) struct InRequest(Arc<Connection>);
 
 impl InRequest {
-    /// Lets the connection count as busy until it is closed: it has switched to another protocol.
+    /// Lets the connection count as busy until it is closed. This is for a connection that has switched to another
+    /// protocol, such as WebSocket.
     pub(crate) fn keep_busy(&self) {
         let mut activity = self.0.activity.lock();
         activity.requests += 1;

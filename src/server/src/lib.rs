@@ -1,4 +1,4 @@
-//! A running replica: its start and stop, its listeners, and the services that need the host.
+//! A running replica: its start and stop, its listeners, and the services that use the host's disk or network.
 //!
 //! Read it in this order:
 //!

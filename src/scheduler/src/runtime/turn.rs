@@ -4,6 +4,8 @@
 //!
 //! Each decision is *assumed*, which means applied to the snapshot before it is written, so that the next decision sees
 //! it. At the end of the turn all assumptions are taken back, and the watch delivers what was really written.
+//!
+//! A Pod that no node takes *sleeps* in the queue until a change that may help it *wakes* it.
 
 use std::time::Duration;
 
@@ -51,11 +53,12 @@ struct Decisions {
 pub(super) struct Assumed {
     pods: Vec<(Key, Pod)>,
     budgets: Option<Budgets>,
-    /// Changed claims and volumes.
+    /// The keys of the changed PersistentVolumeClaims and PersistentVolumes, whose originals are read from the store.
     pub(super) storage: Vec<Key>,
 }
 
-/// Creates the span of one decision. Decisions are logged only at `debug`, so it costs nothing at other levels.
+/// Creates the tracing span of one decision. Decisions are logged only at `debug`, so the span costs nothing at other
+/// levels.
 fn create_span(key: &Key, pod: &Pod) -> Span {
     tracing::debug_span!(
         "schedule",
@@ -87,7 +90,7 @@ impl Runner {
         self.queue.pop(BATCH_PODS.min(self.attempts.count_room()), Instant::now())
     }
 
-    /// Takes back all assumptions. The watch delivers what was written, and the next turn waits for that.
+    /// Takes back all assumptions. The watch delivers what was written, and the next turn waits for those events.
     pub(super) fn take_back(&mut self) -> Result<(), RunnerError> {
         let Assumed { pods, budgets, storage } = std::mem::take(&mut self.assumed);
         for (key, pod) in pods.into_iter().rev() {
@@ -106,7 +109,7 @@ impl Runner {
     }
 
     /// Decides each batch while the bindings of the previous batch are replicated. A batch is written only if those
-    /// bindings were applied, since it relies on them.
+    /// bindings were applied, since its decisions rely on them.
     async fn write_batches(&mut self, keys: Vec<Key>, view: &View) -> Result<(), RunnerError> {
         let now = Timestamp(self.shared.replica.wall_ms());
         let mut batch = self.decide(keys, view, now).await;
@@ -155,7 +158,7 @@ impl Runner {
         Ok(())
     }
 
-    /// Queues Pods whose decisions are not written.
+    /// Puts Pods back into the queue whose decisions were not made, or will not be written.
     pub(super) fn queue_again(&mut self, keys: &[Key]) {
         for key in keys {
             if let Some(pod) = self.snapshot.pod(key) {
@@ -290,7 +293,7 @@ impl Runner {
         Ok(())
     }
 
-    /// Queues a Pod again after admission has refused a write for it.
+    /// Queues a Pod again with a backoff, after admission has refused a write for it.
     pub(super) fn pause_pod(&mut self, pod: &Pod) {
         let key = &pod.summary.meta.key;
         let until = self.attempts.begin_pause(key, Instant::now());
@@ -306,8 +309,8 @@ impl Runner {
         self.snapshot.put_pod(&key, pod);
     }
 
-    /// Evicts other Pods for a Pod that no node takes, if that helps. In any case the Pod sleeps until something
-    /// changes.
+    /// Evicts other Pods for a Pod that no node takes, if that helps. The Pod then sleeps until something changes,
+    /// unless its decision or its write has to be retried.
     fn make_room(
         &mut self,
         pod: Pod,
@@ -406,9 +409,9 @@ impl Runner {
         }
     }
 
-    /// Reports the bindings, or queues their Pods again if the transaction was rejected. `rejected` then has the
-    /// subject of the failed compare, if there is one. Pods that the failed compare does not affect are queued at once,
-    /// and the rest after a backoff.
+    /// Reports the bindings, or queues their Pods again if the transaction was rejected. `rejected` then names the
+    /// object whose compare failed, if a compare was the cause. Pods that the failed compare does not affect are queued
+    /// at once, and the rest after a backoff.
     fn settle_bindings(&mut self, bindings: Vec<Binding>, rejected: Option<Option<CompareSubject>>) {
         let metrics = &self.shared.metrics;
         let Some(reason) = rejected else {

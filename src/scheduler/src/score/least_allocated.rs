@@ -9,7 +9,7 @@ pub(super) fn value(candidate: &Candidate<'_>, _soft_rules: &SoftRules<'_>) -> i
     free_percent(candidate.node, candidate.ledger.footprint.plus(candidate.pod.footprint))
 }
 
-/// Returns the free percentage of a node on which `footprint` is used: the mean of CPU and memory.
+/// Returns the mean of the free percentages of CPU and memory on a node whose Pods use the amounts in `footprint`.
 pub(crate) fn free_percent(node: &Node, footprint: Footprint) -> i64 {
     let free = |resource: &str, used: i64| match node.has(resource) {
         None => Some(100),

@@ -1,5 +1,7 @@
-//! Scores choose which of the nodes that pass the filters gets a Pod. Pods of Quilt Workloads are compared by
-//! [`COSTS`], and all other Pods by [`PREFERENCES`].
+//! Scores choose which of the nodes that pass the filters gets a Pod.
+//!
+//! A *Workload* is quiltd's own kind for replicated Pods. For a Pod of a Workload, and for a Pod that replaces another,
+//! nodes are compared by [`COSTS`]. For all other Pods they are compared by [`PREFERENCES`].
 
 pub(crate) mod balanced_allocation;
 pub(crate) mod least_allocated;
@@ -22,9 +24,11 @@ pub struct Cost {
     pub compute: fn(&Candidate<'_>, Option<&str>) -> u64,
 }
 
-/// The costs for Pods of Workloads. They are compared in this order, the most important first, and the node with the
-/// lowest costs wins. Among equal nodes the oldest wins. On an empty cluster of `n` equal nodes, replica `i` therefore
-/// goes to node `i mod n`.
+/// The costs for Pods of Workloads and for replacement Pods. They are compared in this order, the most important first,
+/// and the node with the lowest costs wins.
+///
+/// Among equal nodes the oldest wins. On an empty cluster of `n` equal nodes, replica `i` therefore goes to node `i mod
+/// n`.
 pub const COSTS: [Cost; 4] = [
     Cost { name: "Staying", compute: staying::cost },
     Cost { name: "SoftTaints", compute: soft_taints::cost },
@@ -57,7 +61,7 @@ pub enum Scale {
 }
 
 impl Scale {
-    /// The lowest and the highest value that count.
+    /// Returns the lowest and the highest of `values`. `Evenness` ignores negative values.
     #[must_use]
     pub fn range(self, values: impl Iterator<Item = i64>) -> (i64, i64) {
         let counted = values.filter(|value| self != Self::Evenness || *value >= 0);
@@ -68,7 +72,7 @@ impl Scale {
         range.unwrap_or_default()
     }
 
-    /// The points for `value` in this range.
+    /// Returns the points for `value`, given the `lowest` and the `highest` value of all compared nodes.
     #[must_use]
     pub fn points(self, value: i64, lowest: i64, highest: i64) -> i64 {
         let share = |part: i64, whole: i64| part.saturating_mul(100).checked_div(whole);
@@ -83,8 +87,8 @@ impl Scale {
     }
 }
 
-/// The preferences for Pods that do not belong to a Workload. The node with the most weighted points wins, as in the
-/// default profile of Kubernetes' scheduler.
+/// The preferences for Pods that neither belong to a Workload nor replace a Pod. The node with the most weighted points
+/// wins, as in the default profile of Kubernetes' scheduler.
 pub const PREFERENCES: [Preference; 6] = [
     Preference { name: "TaintToleration", weight: 3, value: soft_taints::value, scale: Scale::Fewer },
     Preference { name: "NodeAffinity", weight: 2, value: node_affinity::value, scale: Scale::More },

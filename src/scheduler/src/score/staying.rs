@@ -1,4 +1,6 @@
-//! The cost that keeps a replacement Pod on the node of the Pod that it replaces, which is its `home`.
+//! The cost that keeps a replacement Pod on the node of the Pod that it replaces.
+//!
+//! `home` is the name of that node.
 
 use crate::filter::Candidate;
 

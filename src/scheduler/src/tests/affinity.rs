@@ -164,8 +164,8 @@ fn namespaces_are_selected() {
     assert_eq!(chosen(decide(&snapshot, &waiting)), "b");
 }
 
-/// With `matchLabelKeys` only Pods of the same revision count, and with `mismatchLabelKeys` only Pods of other
-/// revisions.
+/// With `matchLabelKeys` only Pods of the same revision (the label `pod-template-hash`) count, and with
+/// `mismatchLabelKeys` only Pods of other revisions.
 #[test]
 fn pods_of_the_same_revision_are_told_apart() {
     let mut snapshot = cluster([node_in_zone("a", 1, "z1"), node_in_zone("b", 2, "z2")]);

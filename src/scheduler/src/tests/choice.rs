@@ -31,8 +31,8 @@ fn best(snapshot: &Snapshot, pod: &Pod) -> Option<String> {
     ranked.into_iter().min().map(|(_, _, name)| name)
 }
 
-/// Pods of several owners are added, replaced and removed, on nodes of which some are cordoned, softly tainted or
-/// almost full.
+/// Pods of several owners are added, replaced and removed, on nodes of which some are cordoned, tainted with
+/// `PreferNoSchedule` or almost full.
 #[test]
 fn the_best_of_all_nodes_is_chosen() {
     let nodes = (0..40_u64).map(|number| {

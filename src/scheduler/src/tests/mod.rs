@@ -1,5 +1,8 @@
 //! Tests of the scheduler's decisions and bindings, and the builders of Nodes, Pods and snapshots that the submodules
 //! share.
+//!
+//! A *Workload* is quiltd's own kind for replicated Pods. A *replica index* is the number from 0 that a Pod has among
+//! the Pods of its owner. The *agent* is `quiltd agent`, which runs a node's Pods in place of a kubelet.
 
 mod admission;
 mod affinity;

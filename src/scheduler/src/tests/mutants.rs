@@ -18,7 +18,8 @@ const NOW: Timestamp = Timestamp(1_767_225_600_000);
 /// The number of random interleavings in which a planted bug is tried.
 const SEEDS: u64 = 20;
 
-/// Decides whether a binding keeps the compare on this subject. A planted bug leaves some out.
+/// Decides whether a binding keeps its compare on this object, such as the Pod or the node. A planted bug leaves some
+/// out.
 type Compares = fn(&CompareSubject) -> bool;
 
 fn node(cpu: u64) -> Value {

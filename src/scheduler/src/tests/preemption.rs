@@ -118,7 +118,7 @@ fn what_can_stay_stays() {
     assert_eq!(outcome(&mut preemptor, &snapshot, &huge), "b: large");
 }
 
-/// Earlier releases stored a Pod's priority class without its priority. Such a running Pod is not evicted.
+/// Earlier releases of quiltd stored a Pod's priority class without its priority. Such a running Pod is not evicted.
 #[test]
 fn running_pods_of_unknown_priority_stay() {
     for (class, expected) in [("high", "nowhere"), ("", "a: old")] {

@@ -47,7 +47,7 @@ pub(super) async fn until(what: &str, done: impl AsyncFn() -> bool) {
 }
 
 /// Pods are pending with a reason while there is no node for them, and are spread evenly as soon as there are nodes,
-/// each with its own index.
+/// each with its own replica index (its number among the Pods of its owner).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pods_are_pending_with_a_reason_until_there_are_nodes() {
     let replica = Replica::memory(ReplicaId(1)).await;
@@ -267,8 +267,9 @@ async fn a_pod_waits_for_the_pods_of_its_affinity() {
     replica.shutdown().await;
 }
 
-/// Pods are bound after their claims. Until then they count on their nodes: two Pods that avoid each other get volumes
-/// on different nodes, and an existing volume goes to one claim only.
+/// A Pod is bound only after its PersistentVolumeClaims are bound. Until then the scheduler treats the Pod as if it
+/// were on its chosen node: two Pods that avoid each other get volumes on different nodes, and an existing volume goes
+/// to one claim only.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pods_wait_for_their_volumes() {
     const SELECTED: &str = "volume.kubernetes.io/selected-node";

@@ -1,4 +1,5 @@
-//! Tests spreading the Pods of a Quilt Workload evenly again, move by move as its controller requests them.
+//! Tests spreading the Pods of a *Workload*, quiltd's own kind for replicated Pods, evenly again. The Workload's
+//! controller requests each move by creating a Pod that replaces an existing one.
 
 use serde_json::json;
 

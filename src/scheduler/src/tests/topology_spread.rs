@@ -74,7 +74,8 @@ fn constraints_may_contradict_each_other() {
     assert_eq!(chosen(decide(&snapshot, &spread(&softer, &json!({})))), "node3");
 }
 
-/// Zone C has no Pods, but does not count for a Pod that cannot go there, unless its constraint says so.
+/// Zone C has no Pods. It does not count for a Pod whose node affinity excludes it, unless the constraint has
+/// `nodeAffinityPolicy: Ignore`.
 #[test]
 fn only_nodes_that_the_pod_may_go_to_count() {
     let snapshot = zones(&["zoneA", "zoneB", "zoneC"], &["node1", "node2", "node3"]);
@@ -109,7 +110,7 @@ fn too_few_domains_count_as_empty_ones() {
     assert_eq!(refused, format!("0/4 nodes are available: 4 {UNMATCHED} (missing required label)."));
 }
 
-/// Only Pods with the same revision count, if the constraint says so.
+/// With `matchLabelKeys`, only Pods of the same revision (the label `pod-template-hash`) count.
 #[test]
 fn revisions_are_spread_on_their_own() {
     let mut snapshot = zones(&["zoneA", "zoneB"], &[]);

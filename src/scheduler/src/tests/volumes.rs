@@ -9,7 +9,7 @@ use crate::pod::Pod;
 use crate::preempt::{Preemption, Preemptor};
 use crate::snapshot::Snapshot;
 
-/// Sets an object of a storage kind. Returns whether that makes a difference.
+/// Adds or updates a storage object, such as a PersistentVolume. Returns whether the snapshot has changed.
 fn store(snapshot: &mut Snapshot, resource: &str, name: &str, mut value: Value) -> bool {
     let namespace = if resource == "persistentvolumeclaims" { "default" } else { "" };
     merge(&mut value, &json!({"metadata": {"name": name, "namespace": namespace}}));

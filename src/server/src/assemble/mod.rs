@@ -39,7 +39,7 @@ const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs a replica until it is stopped by a signal or fails. If its state or log is found corrupt, it is started again
-/// within this process: starting repairs both.
+/// within this process, because a start repairs a corrupt state or log.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     quilt_host::restart::program::locate();
     let connections = ConnectionLimits::with_resources(machine::raise_open_files(), memory::limit_bytes(options));
@@ -90,7 +90,7 @@ fn serve_with_repairs(
     }
 }
 
-/// Whether the replica refused to start, as opposed to finding corrupt data. Restarting it would not help.
+/// Whether the replica refused to start, as opposed to finding corrupt data. A repair would not help.
 fn is_refused(error: &anyhow::Error) -> bool {
     let refusal = |cause: &OpenError| !matches!(cause, OpenError::Storage(_));
     error.chain().any(|cause| cause.downcast_ref().is_some_and(refusal) || cause.is::<HomeError>())

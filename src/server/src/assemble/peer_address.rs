@@ -1,6 +1,8 @@
 //! Checks at the start that a replica's peer address in the Raft membership, which other replicas dial, matches its
-//! flags. If they differ, the only replica of a control plane adopts the new address. A replica with peers logs what
-//! the operator has to do.
+//! flags.
+//!
+//! The only replica of a control plane adopts a differing address if `--peer-advertise` gives it, or if a restore from
+//! a backup has only guessed the stored one. In all other cases the replica logs what the operator has to do.
 
 use std::net::IpAddr;
 use std::time::Duration;

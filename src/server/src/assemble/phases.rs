@@ -38,7 +38,8 @@ use crate::kv::{Credentials, Kv};
 use crate::listener::{self, Services};
 use crate::operator::{self, Workers};
 
-/// Deadline of one attempt to create the first objects.
+/// Deadline of one attempt to create the *first objects* of a new control plane: the tenant and the cluster `default`,
+/// and the first API keys.
 const BOOTSTRAP_DEADLINE: Duration = Duration::from_secs(10);
 
 /// How long a stopping leader waits for another replica to take over.
@@ -117,7 +118,8 @@ pub(super) async fn serve(
     shut_down(&api, tasks, home, result).await
 }
 
-/// Reads the identity from the data directory. A new single replica creates it first.
+/// Reads the replica's identity (its certificates and keys) from the data directory. A new single replica creates the
+/// identity first.
 fn load_identity(options: &Options) -> anyhow::Result<ReplicaIdentity> {
     files::private_dir(&options.data_dir)?;
     let paths = ReplicaFiles::new(&options.data_dir);

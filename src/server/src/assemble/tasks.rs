@@ -17,7 +17,7 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
-    /// Starts a task that ends by itself once the value that it is given becomes true.
+    /// Starts a task that ends by itself once the watch channel that it is given becomes true, which signals the stop.
     pub(super) fn spawn_watching<T>(&mut self, task: impl FnOnce(watch::Receiver<bool>) -> T)
     where
         T: Future<Output = ()> + Send + 'static,
@@ -25,7 +25,7 @@ impl Tasks {
         self.running.spawn(task(self.stopping.subscribe()));
     }
 
-    /// Starts a task that ends by itself once the future that it is given completes.
+    /// Starts a task that ends by itself once the future that it is given completes, which signals the stop.
     pub(super) fn spawn<T>(&mut self, task: impl FnOnce(BoxFuture<'static, ()>) -> T)
     where
         T: Future<Output = ()> + Send + 'static,
@@ -33,7 +33,7 @@ impl Tasks {
         self.spawn_watching(|stopping| task(stopped(stopping).boxed()));
     }
 
-    /// Starts a task that is cancelled at the stop.
+    /// Starts a task that is cancelled when `stop` is called.
     pub(super) fn spawn_until_stop(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn(|stop| futures::future::select(task.boxed(), stop).map(drop));
     }

@@ -1,7 +1,8 @@
 //! [`ClaimAlarm`] periodically surveys which PersistentVolumeClaims lack a good backup. This file also turns the
-//! resulting report into the alarms of the status.
+//! resulting report into the alarms that `quiltd status` shows.
 //!
-//! A *round* is one periodic pass of the survey over the clusters.
+//! A *round* is one periodic pass of the survey over the clusters. A claim lacks a good backup, or is *at risk*, if its
+//! scheduled backup is overdue or its backups have failed their last verification.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +15,8 @@ use quilt_objects::views::table::duration_text;
 use quilt_raft::Replica;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The time that one round may spend on a cluster, which limits it to about a hundredth of a core, however many claims
-/// it has.
+/// The time that one round may spend on a cluster, which limits the survey of that cluster to about a hundredth of a
+/// core, however many claims the cluster has.
 const TIME_PER_CLUSTER: Duration = Duration::from_millis(50);
 /// A longer time without a round means that the control plane was not available.
 const OUTAGE_SECONDS: u64 = 30;

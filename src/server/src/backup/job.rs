@@ -100,8 +100,8 @@ impl Job<'_> {
     }
 
     fn prepare(&self, reason: &str) -> anyhow::Result<(String, Content)> {
-        // Wait for the next second if a backup already has this one. The time in a backup's name has a resolution of
-        // one second, and names must be unique and sort by age.
+        // Wait for the next second if a backup was already taken in the current second. The time in a backup's name has
+        // a resolution of one second, and names must be unique and sort by age.
         if self.list(Place::Disk).is_ok_and(|all| all.iter().any(|backup| backup.taken_at == self.backups.now().wall)) {
             std::thread::sleep(Duration::from_secs(1));
         }

@@ -9,7 +9,8 @@ use prometheus_client::registry::Registry;
 use quilt_api_types::backups::BackupStatus;
 use quilt_api_types::status::ClaimBackups;
 
-/// Registers the age, size and failures of each step of a backup. `now_ms` is wall time.
+/// Registers the age, size and failures of each step of a backup: writing it to the local disk, uploading it to the
+/// bucket, and reading the upload back. `now_ms` is wall time.
 pub(crate) fn register_metrics(registry: &mut Registry, status: &BackupStatus, now_ms: u64) {
     let ages = Family::<_, Gauge<u64, AtomicU64>>::default();
     let sizes = Family::<_, Gauge<u64, AtomicU64>>::default();

@@ -78,8 +78,8 @@ impl Backups {
         self.progress.lock().status(self.now())
     }
 
-    /// Takes a verified backup on this replica's disk, whichever features the control plane has enabled so far.
-    /// `reason` becomes the end of the backup's name.
+    /// Takes a verified backup on this replica's disk only, without an upload. `reason` becomes the end of the backup's
+    /// name.
     pub(crate) async fn take_now(&self, reason: &str) -> anyhow::Result<StoredBackup> {
         let mut taken = self.take(reason, vec![Place::Disk]).await?;
         taken.backups.pop().with_context(|| taken.errors.concat())
@@ -103,7 +103,8 @@ impl Backups {
         self.run_in_turn(move |job| job.visit(&EVERYWHERE, |place| job.prune(place, &request))).await
     }
 
-    /// Calls `read` with the state in a backup on this replica's disk or in the target.
+    /// Calls `read` with the replicated state stored in the backup `name`, which is on this replica's disk or in the
+    /// target.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         name: String,

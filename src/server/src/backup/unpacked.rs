@@ -1,5 +1,5 @@
-//! Reads the state in a stored backup while the replica serves. The backup is unpacked on the disk, so memory does not
-//! grow with its size.
+//! Reads the replicated state that a stored backup contains, while the replica keeps serving. The backup is unpacked on
+//! the disk, so memory does not grow with its size.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -52,7 +52,7 @@ impl Job<'_> {
     }
 
     /// Finds a backup by its full or file name. Only listed backups are found, so a request cannot name any other file
-    /// of the host or object of the store.
+    /// of the host or object of the S3 bucket.
     fn find(&self, name: &str) -> anyhow::Result<(Place, StoredBackup)> {
         let has_target = self.settings.schedule.target.is_some();
         let places =

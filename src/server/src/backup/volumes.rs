@@ -40,7 +40,7 @@ struct Stored {
 pub(crate) struct VolumeStore {
     api: Arc<Api>,
     data_dir: PathBuf,
-    /// The client, and the settings for which it was made.
+    /// The cached S3 client, and the backup settings for which it was made.
     files: Mutex<Option<(Settings, Arc<Files>)>>,
     tasks: Family<[(&'static str, &'static str); 2], Counter>,
 }
@@ -117,8 +117,8 @@ impl VolumeStore {
         Ok(rehearsal::is_pending(&self.data_dir) || self.read_settings()?.schedule.read_only_target.is_some())
     }
 
-    /// Returns the client for a write. Every write checks again, so work that began before the bucket became read-only
-    /// fails here.
+    /// Returns the S3 client for a write. Every write checks that the bucket is not read-only, so work that began
+    /// before the bucket became read-only fails here.
     fn open_for_writing(&self) -> Result<Arc<Files>, Problem> {
         if self.is_read_only()? {
             return Err(conflict("the bucket is read-only for this control plane"));

@@ -38,8 +38,8 @@ const ORIGIN_WIDE_HEADERS: [&str; 9] = [
 /// limits, so an operator can still load the console while anonymous clients have exhausted the limit for requests
 /// without credentials.
 ///
-/// `cluster-tests/neighbours/pages.txt` is generated from this list, and the test of noisy neighbours needs a case for
-/// each entry.
+/// `cluster-tests/neighbours/pages.txt` is generated from this list, and the noisy-neighbour test, in which some
+/// tenants abuse every route, must send a request for each entry.
 const PAGES: [(&str, Page); 4] =
     [("/", Page::Root), ("/ui", Page::Redirect), (FILES_PATH, Page::File), (INFO_PATH, Page::Info)];
 

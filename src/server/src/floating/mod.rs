@@ -1,4 +1,5 @@
-//! The floating address: a virtual IP that one ready replica, its *holder*, has at a time (decision 55).
+//! The floating address: a virtual IP that one ready replica, its *holder*, has at a time (decision 55 in
+//! `docs/decisions/`).
 //!
 //! The address is in the replicated state, but its holder is not. Every replica reports to the leader four times a
 //! second, and the leader's reply names the holder.
@@ -60,7 +61,7 @@ impl LeaderRequest for Report {
 
 pub(crate) struct FloatingAddress {
     api: Arc<Api>,
-    /// The address of the API.
+    /// The address on which this replica's API listens.
     pub(crate) listen: SocketAddr,
     alarm: Mutex<Option<String>>,
     /// The leader's choice of the holder, with the Raft term and the address for which it was made.
@@ -108,7 +109,7 @@ impl FloatingAddress {
         self.alarm.lock().clone()
     }
 
-    /// Asks the leader for the holder of the address, and for the problems of the members.
+    /// Asks the leader for the holder of the address, and for the reasons why any members cannot hold it.
     pub(crate) async fn describe(&self, address: SocketAddrV4) -> Vip {
         let Choice { named, is_held, mut problems, .. } = self.ask_leader(address, None).await.unwrap_or_default();
         let members = self.api.replica.status().members;

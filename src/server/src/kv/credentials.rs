@@ -1,4 +1,5 @@
-//! [`Credentials`] checks the admin key of a call to the key-value API against this replica's own state.
+//! [`Credentials`] checks the *admin key*, an administrator's credential, of a call to the key-value API. It looks in
+//! this replica's own state first, and makes a linearizable read only for an unknown key.
 //!
 //! The digests of keys that do not expire are cached until any credential changes. A watch invalidates the cache, so it
 //! lags the applied state only by the delivery of events.

@@ -1,8 +1,8 @@
-//! The key-value API (`quilt.kv.v1`) of the replicated store, without objects. It is off unless `--kv-api` is given,
-//! and every call needs the admin key.
+//! The key-value API (`quilt.kv.v1`), a gRPC service that keeps plain keys and values in the replicated store. It is
+//! off unless `--kv-api` is given, and every call needs an administrator's credential, an *admin key*.
 //!
-//! The API's keys have their own key range, which belongs to no cluster. So this API cannot access any object, and the
-//! other APIs cannot access its keys.
+//! The API's keys have their own key range, which belongs to no cluster. So this API cannot access any Kubernetes
+//! object, and the other APIs cannot access its keys.
 
 mod codec;
 mod credentials;

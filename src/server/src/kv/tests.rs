@@ -207,7 +207,8 @@ async fn an_admin_key_needs_all_rights() {
     }
 }
 
-/// Unlike the admin key that it was created with, a console token is never cached.
+/// A console token, which the web console gets at a login, stops working when it expires and at the logout. Unlike the
+/// admin key that it was created with, the token is never cached as valid.
 #[tokio::test]
 async fn a_console_token_expires_and_ends_at_the_logout() {
     let kv = Fixture::new().await;

@@ -17,7 +17,8 @@ pub(super) type Replies = Pin<Box<dyn Stream<Item = Result<WatchReply, Status>> 
 
 struct Watch {
     events: EventStream,
-    /// The prefix by which events are filtered. The event stream itself can only filter by complete parts of a key.
+    /// The prefix by which events are filtered. The event stream itself can only filter by complete parts of a stored
+    /// key, such as its resource or its whole name.
     prefix: Option<String>,
     state: WatchPhase,
     contact_lost: BoxFuture<'static, ()>,

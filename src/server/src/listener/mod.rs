@@ -65,8 +65,8 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    /// Returns the services for a port other than that of the API. They lack the key-value API, whose admin key must
-    /// not be sent in plain text.
+    /// Returns the services for a port other than that of the API. They lack the key-value API, because such a port may
+    /// be plain HTTP, over which an administrator's key must not be sent.
     pub(crate) fn on(&self, port: Port) -> Self {
         Self { kv: None, console: self.console.clone().map(|console| Console { port, ..console }), ..self.clone() }
     }

@@ -211,7 +211,8 @@ async fn idle_connections_are_closed_for_new_ones() {
     read_until(&mut second, "second").await;
 }
 
-/// Connections that have never sent a request have a lower limit, which does not affect the other connections.
+/// Connections that have never sent a request have their own, lower limit on their number, which does not affect the
+/// other connections.
 #[tokio::test]
 async fn unused_connections_are_closed_for_new_ones() {
     let long = Duration::from_secs(3600);
@@ -341,7 +342,8 @@ async fn write_until_blocked(client: &mut DuplexStream, mut bytes: &[u8]) -> usi
     bytes.len()
 }
 
-/// A client that asks for answers and reads none of them is not read any further, long before any deadline.
+/// A client floods the server with PING or SETTINGS frames and reads none of the acknowledgements. The server stops
+/// reading from it, long before any deadline.
 #[tokio::test]
 async fn unread_answers_stop_a_flood() {
     let long = Duration::from_secs(3600);
@@ -353,7 +355,7 @@ async fn unread_answers_stop_a_flood() {
     }
 }
 
-/// A client that asks for answers and reads none of them is disconnected.
+/// A client that sends PING or SETTINGS frames and reads none of the acknowledgements is disconnected.
 #[tokio::test]
 async fn unread_answers_end_a_flood() {
     let fixture = Fixture::start(limits()).await;

@@ -1,4 +1,5 @@
-//! Checks the admin key of a request to the operator routes. A key has either all rights or read-only rights.
+//! Checks the *admin key*, an administrator's credential, of a request to the operator routes below `/api/admin`. A key
+//! has either all rights or read-only rights.
 
 use std::time::Duration;
 
@@ -74,8 +75,8 @@ impl Operator {
         Refusal::unauthorized()
     }
 
-    /// Checks the admin key against this replica's own state, for the status and the metrics: they are needed most when
-    /// there is no quorum.
+    /// Checks the admin key against this replica's own state, for routes such as the status, the metrics and the list
+    /// of backups: they are needed most when there is no quorum.
     ///
     /// The state may be stale, and the key may have been revoked since. This is acceptable only here: the client was an
     /// administrator before, the response contains no object and no secret, and the request changes nothing.

@@ -33,8 +33,8 @@ impl<T: DeserializeOwned> FromRequest<Operator> for AdminBody<T> {
     }
 }
 
-/// The body of a join request with a known replica token. The token may be used up, because a replica may repeat its
-/// request.
+/// The body of a join request with a known *replica token*, the secret with which a new replica joins. A token without
+/// remaining uses is accepted here, because a replica may repeat its request.
 pub(super) struct JoinBody(pub(super) JoinRequest);
 
 impl FromRequest<Operator> for JoinBody {
@@ -110,7 +110,8 @@ mod tests {
             assert_eq!(answer.expect("an answer").status(), StatusCode::UNAUTHORIZED, "{path}");
         }
 
-        // The first admin key gets a 503 instead of a 401, because the control plane has not stored that key yet.
+        // The admin key with which the control plane was set up gets a 503 instead of a 401, because the control plane
+        // has not stored that key yet.
         for path in ["status", "replica-tokens"] {
             let request = Request::get(format!("/api/admin/{path}")).header("authorization", "Bearer qa_first");
             let answer = router.clone().oneshot(request.body(Body::empty()).expect("a request")).await;

@@ -1,5 +1,5 @@
 //! Counts objects that are stored but have no effect, because this control plane does not implement their kind. Users
-//! may expect an effect, and a later release may suddenly have one.
+//! may expect an effect, and after an upgrade of quiltd the objects may suddenly have one.
 
 use quilt_api_types::status::{Inactive, InactiveKind};
 use quilt_objects::kinds::registry::registry;
@@ -10,8 +10,8 @@ use quilt_raft::{Feature, Limit, ReadError, Replica, View};
 /// The group and plural of each kind that may be without effect, and the feature that implements the kind; `None` if
 /// this release does not implement it.
 ///
-/// Only kinds on which Kubernetes' own control plane acts belong here. When one is implemented, add its feature. Remove
-/// it once all releases that can be members at the same time have the feature.
+/// Only kinds on which Kubernetes' own control plane acts belong here. When a kind is implemented, add its feature to
+/// its entry. Remove the entry once all releases of quiltd that can run together in one control plane have the feature.
 const KINDS: &[(&str, &str, Option<Feature>)] = &[
     ("flowcontrol.apiserver.k8s.io", "flowschemas", None),
     ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations", None),

@@ -107,7 +107,8 @@ pub(super) async fn join(
     let authorities = Roster::authorities(&view, root)?.ok_or_else(Refusal::no_authorities)?;
 
     let status = replica.status();
-    // A release that does not send the header supports only feature level 0, the first version of commands and formats.
+    // The header gives the highest *feature level* (version of the replicated commands and formats) that the new
+    // replica supports. A release of quiltd that does not send it supports only level 0.
     let supported = headers.get(FEATURE_LEVEL).and_then(|level| level.to_str().ok()?.parse().ok()).unwrap_or(0);
     let level = status.feature_level.in_force;
     if supported < level {

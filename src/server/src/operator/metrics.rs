@@ -74,7 +74,8 @@ mod tests {
 
     use super::*;
 
-    /// Every metric is described once, by its full name, and the manual has its name and type.
+    /// Every metric is described once, by its full name, and the manual (`docs/reference/metrics.md`) has its name and
+    /// type.
     #[tokio::test]
     async fn metrics_are_well_formed() {
         let replica = Replica::memory(ReplicaId(1)).await;

@@ -69,7 +69,7 @@ struct Operator {
     snapshots: Snapshots,
     data_dir: PathBuf,
     roster: Roster,
-    /// The hash of the first admin key, which is sent to replicas that join.
+    /// The hash of the administrator's key with which the control plane was set up. Replicas that join get this hash.
     admin_key_sha256: String,
 }
 

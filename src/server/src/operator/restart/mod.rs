@@ -1,5 +1,5 @@
-//! The operator routes for rolling restarts, and the middleware that asks an agent to restart in the response to its
-//! heartbeat.
+//! The operator routes for rolling restarts, and the middleware that asks a node's *agent* (`quiltd agent`, which takes
+//! the place of a kubelet) to restart in the response to its heartbeat.
 //!
 //! Every replica keeps its own copy of the restart state: the current *roll* (rolling restart) and the *hold*. A hold
 //! keeps the replicas from raising their *feature level*, that is, from writing data that the previous release cannot
@@ -30,8 +30,8 @@ pub(crate) use worker::Restarts;
 /// The greatest integer that every JSON parser represents exactly.
 const ID_MAX: u64 = 1 << 53;
 
-/// Merges the body into this replica's restart state, and returns the result. The other replicas copy it from this
-/// replica's reports.
+/// Merges the body into this replica's restart state, and returns the result. The other replicas copy the result from
+/// the status reports that this replica sends them.
 pub(super) async fn submit(
     State(operator): State<Operator>,
     AdminBody(state): AdminBody<RestartState>,

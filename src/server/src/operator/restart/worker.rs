@@ -1,5 +1,5 @@
 //! [`Restarts`] is the background worker that takes a replica through a *roll* (a rolling restart). On the leader it
-//! also restarts the agents, and lets the feature level rise after an upgrade.
+//! also restarts the nodes' agents (`quiltd agent`), and lets the feature level rise after an upgrade.
 //!
 //! Each replica restarts itself when its *turn* comes, which is when all replicas before it in the roll are done.
 //! The *feature level* is the version of the commands and formats in use. An operator's *hold* keeps it from rising.
@@ -193,8 +193,8 @@ impl Restarts {
         Ok(merged.roll.filter(plan::is_running).map(|roll| (roll, status)))
     }
 
-    /// Takes the next step of this replica's turn, if all members are healthy: the roll's backup if it is still
-    /// missing, or else the restart.
+    /// Takes the next step of this replica's turn, if all members are healthy: the backup that precedes the roll's
+    /// restarts if it is still missing, or else the restart.
     async fn take_turn(&self, roll: &mut Roll, status: &Status, gate: &mut Gate) -> anyhow::Result<()> {
         if gate.find_obstacle(roll, status).is_some() {
             return Ok(());
