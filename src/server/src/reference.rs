@@ -1,5 +1,7 @@
-//! Writes `docs/reference/kinds.md` and the tables of `kubernetes.md`, `controllers.md` and `pools.md` from the tables of
-//! the code, and fails when they differ.
+//! Tests that generate parts of the manual from the code, and fail if the files in `docs/reference` differ: all of
+//! `kinds.md`, and the tables of `kubernetes.md`, `controllers.md` and `pools.md`.
+//!
+//! With `UPDATE=1` in the environment, the tests write the files instead.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +23,8 @@ const KINDS: &str = "# Kinds of the Kubernetes API\n\n\
     | stored | it has no effect, and who writes one gets a warning |\n\n\
     | kind | API version | subresources | here |\n| --- | --- | --- | --- |\n";
 
-/// The number of verbs from which a kind counts as having all of them. It leaves out `deletecollection`, which a few
-/// kinds lack.
+/// A kind with at least this many verbs counts as having all verbs. The number leaves out `deletecollection`, which a
+/// few kinds lack.
 const ALL: usize = 7;
 
 #[test]
@@ -67,7 +69,7 @@ fn table(name: &str) -> String {
         }
         "runs" => {
             let kinds = registry().kinds().iter().filter(|kind| remark(kind).starts_with("runs"));
-            // A kind of two versions is listed once.
+            // A kind that has two API versions is listed once.
             let mut kinds: Vec<&str> = kinds.map(|kind| &*kind.kind).collect();
             kinds.dedup();
             format!(
@@ -86,7 +88,7 @@ fn served() -> String {
     quoted(SUBRESOURCES.into_iter())
 }
 
-/// Subresources that Kubernetes has, with their kinds.
+/// Lists the subresources that Kubernetes has and quiltd does not serve, each with its kinds.
 fn not_served() -> String {
     let mut lacking: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for kind in registry().kinds().iter().filter(|kind| serves(kind)) {

@@ -1,8 +1,8 @@
 //! [`ResponseBody`] passes a large response to the connection in chunks, and marks the connection as busy until the
 //! last chunk.
 //!
-//! hyper buffers everything that it is given. Chunks limit the memory for a slow client, and its connection counts as
-//! busy until it has received nearly everything.
+//! hyper buffers everything that it is given. Chunks limit the memory for a slow client, and that client's connection
+//! counts as busy until the client has received nearly everything.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

@@ -1,5 +1,8 @@
-//! Rotates the *root key*, with which replicas *seal* (encrypt) sensitive data (decision 52). A record in the
-//! replicated state has the fingerprint of the key in use, and says whether a rotation is under way. The leader
+//! Rotates the *root key*, with which replicas *seal* (encrypt) sensitive data. The reasons for the design are in
+//! `docs/decisions/0052-root-key-ring.md`.
+//!
+//! A record in the replicated state has the fingerprint of the key in use, and says whether a rotation is under way.
+//! During a rotation, the leader
 //!
 //! 1. creates a key, which the other replicas fetch over the peer connection and write to their `root.key`;
 //! 2. puts its fingerprint into the record once all replicas have the key, upon which each replica seals with it;
@@ -27,7 +30,8 @@ use quilt_raft::{Consistency, EventStream, Replica};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-/// The leader's peer service that takes a [`Report`], and answers with the text of the leader's `root.key`.
+/// The name of the call with which a replica sends its [`Report`] to the leader. The answer is the text of the leader's
+/// `root.key`.
 const SERVICE: &str = "operator/root-key";
 const DEADLINE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -45,8 +49,10 @@ struct Report {
 pub(crate) struct RootRotation {
     replica: Replica,
     roster: Roster,
+    /// The control plane's *epoch*, a number that changes with each restore from a backup. An export of the key that
+    /// became due in another epoch raises no alarm: a restore needs the key, so the operator has a copy.
     epoch: u64,
-    /// The key ring with which this replica seals and opens data.
+    /// The key ring with which this replica seals and decrypts data.
     ring: RootKey,
     /// The key ring with the path of its file. The lock is held while both are changed.
     file: Arc<Mutex<KeyFile>>,
@@ -124,8 +130,11 @@ impl RootRotation {
         }
     }
 
-    /// Does one step on any replica: switches to the key that the record names, and during a rotation fetches the
-    /// leader's keys.
+    /// Does the next step of every replica, leader or not. It first switches to the key that the record names.
+    ///
+    /// During a rotation, or if this replica lacks that key, it reports its own keys to the leader and fetches the
+    /// leader's. Otherwise, the replica that created the first key notes in the record that an operator has to export
+    /// the key, unless the record's `export` is set already.
     async fn follow_state(&self) -> anyhow::Result<()> {
         let (record, mut changes) = self.read_record().await?;
         let named = self.ring.only(&record.fingerprint);
@@ -255,7 +264,8 @@ impl RootRotation {
         .await
     }
 
-    /// Changes the record, unless another leader has finished `step` meanwhile.
+    /// Changes the record, unless another leader has moved the rotation on meanwhile. `step` is the record as it was
+    /// when the current step began.
     async fn change_record(&self, step: &RootKeyRecord, change: impl Fn(&mut RootKeyRecord)) -> anyhow::Result<()> {
         let replaced = |record: &RootKeyRecord| record.rotation.as_ref().map(|rotation| rotation.replaces.clone());
         let change = move |record: &mut RootKeyRecord| {

@@ -2,12 +2,13 @@
 //!
 //! The gate, which is the layer of the API server that runs every request, gives each request a [`Meter`]. The meter is
 //! stored in a thread-local variable while a thread works for the request. It reads the counters of the allocator and
-//! the thread's clock, so no code has to estimate what it builds. Shared primitives, and loops whose length a tenant
-//! chooses, only call [`charge`] now and then. Outside of a request, that call does nothing.
+//! the thread's clock, so no code has to estimate what it builds. Widely used code such as parsers, and loops whose
+//! length a tenant chooses, only have to call [`charge`] now and then, which checks the request's usage against its
+//! allowance. Outside of a request, that call does nothing.
 //!
-//! A refusal is final: later charges and writes of the request fail too, and the gate sends the refusal in place of the
-//! response. So code that mistakes the error for something else, such as a missing object, cannot cause a wrong answer.
-//! Such code must not keep its result for other requests, though: see [`exempt`].
+//! Once a charge fails, the request is refused for good: later charges and writes of the request fail too, and the gate
+//! sends the refusal in place of the response. So code that mistakes the error for something else, such as a missing
+//! object, cannot cause a wrong answer. Such code must not keep its result for other requests, though: see [`exempt`].
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -52,7 +53,7 @@ pub trait Meter: Send + Sync {
     fn note(&self, event: Event);
 }
 
-/// What a [`Meter`] has to know besides the charges.
+/// What a [`Meter`] has to know about its request besides the usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// Work that does not count against the request has begun: see [`exempt`]. Exemptions can be nested.
@@ -60,7 +61,8 @@ pub enum Event {
     ExemptionEnded,
     /// The request has proposed a transaction.
     WriteBegan,
-    /// The request has changed the state, so a refusal has to say that.
+    /// A transaction of the request has been applied, so a later refusal has to tell the client that the write took
+    /// effect.
     WriteApplied,
 }
 
@@ -77,7 +79,8 @@ pub fn holder() -> Option<Holder> {
     CURRENT.with_borrow(|meter| meter.as_deref().map(Meter::holder))
 }
 
-/// Charges what the request has used so far. Long work pauses here while other work waits for a thread.
+/// Checks what the request has used so far against its allowance. A request that has used up its time slice may pause
+/// in this call, so that other requests that wait for a thread can run.
 ///
 /// # Errors
 /// The request has to stop.

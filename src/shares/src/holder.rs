@@ -48,7 +48,7 @@ impl Holder {
         Self { name: Arc::clone(&ANONYMOUS), reserve: None, may_borrow: false }
     }
 
-    /// The id of the tenant. Other holders have a word in parentheses, such as `(operators)`.
+    /// The id of the tenant. For a holder that is not a tenant, it is a word in parentheses, such as `(operators)`.
     pub const fn name(&self) -> &Arc<str> {
         &self.name
     }

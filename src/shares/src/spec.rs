@@ -3,7 +3,8 @@
 
 use crate::holder::Holder;
 
-/// The number of tenants that can use the reserve for their heartbeats at once, if the reserve has that many units.
+/// A pool reserves some room for the heartbeats of nodes. This many tenants can use that room at once, if it has that
+/// many units.
 const HEARTBEAT_SHARES: usize = 16;
 
 #[derive(Clone, Copy, Debug)]

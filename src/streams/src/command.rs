@@ -12,7 +12,7 @@ pub type Output = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// The client's side of a command. A stream that the client did not ask for is `None`.
 ///
-/// When the client has left, the input still has all that it has sent, and writes to the outputs fail.
+/// When the client has left, all that it has sent can still be read from `stdin`, and writes to the outputs fail.
 pub struct Streams {
     /// The command's standard input, which ends when the client closes it.
     pub stdin: Option<Input>,
@@ -54,7 +54,7 @@ impl TerminalSize {
 pub struct Wanted {
     pub stdin: bool,
     pub stdout: bool,
-    /// Never with a terminal, which has one output.
+    /// Always false with a terminal, which has only one output.
     pub stderr: bool,
     pub terminal: bool,
 }

@@ -1,4 +1,5 @@
-//! `quilt-streams`: the wire protocols of `kubectl exec`, `attach` and `port-forward`, for the agent and the API.
+//! `quilt-streams`: the wire protocols of `kubectl exec`, `attach` and `port-forward`, for the API server and for the
+//! *agent*, which is quiltd's counterpart of the kubelet.
 //!
 //! ```text
 //! agent:  client ─► websocket::serve or spdy::serve ─► Streams ─► a command ─► Outcome
@@ -8,8 +9,7 @@
 //!         client ─► websocket::tunnel ─► relay ─────────────────► kubelet, in SPDY
 //! ```
 //!
-//! This crate knows nothing of containers, nodes or credentials, and gets connections that have switched their protocol
-//! already.
+//! This crate knows nothing of containers, nodes or credentials, and gets connections whose HTTP upgrade is complete.
 //!
 //! Every byte arrives, whoever closes first and however slowly the other side reads. So no timeout runs while data waits
 //! for its reader, and the end of one direction never cuts off the other.

@@ -4,15 +4,15 @@ use serde_json::{Value, json};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The exit code, with the arguments of the command for the message.
+    /// The command has exited with `code`. `command` is its command line, which the message of a failure quotes.
     Exited { code: i32, command: String },
     /// The command was not run to its end.
     Failed(String),
 }
 
 impl Outcome {
-    /// Returns the `metav1.Status` that ends a connection from version 4 of the protocol on. Clients read the exit code
-    /// from it.
+    /// Returns the `metav1.Status` that a server sends last, in the protocols `v4.channel.k8s.io` and later. Clients
+    /// read the exit code from it.
     pub(crate) fn status(&self) -> Value {
         match self {
             Self::Exited { code: 0, .. } => json!({"metadata": {}, "status": "Success"}),

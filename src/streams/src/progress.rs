@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// How long a connection stays open after its end, unless the other side closes it first.
+/// How long a connection stays open after this side has sent its last data, unless the other side closes it first.
 ///
 /// The last megabytes may still be in the buffers of the operating system. They are discarded if anything arrives at a
-/// closed socket, such as a ping or the answer to a ping. So this time starts again whenever the client sends
+/// closed socket, such as a ping or the answer to a ping. So this time starts again whenever the other side sends
 /// something.
 pub(crate) const LINGER: Duration = Duration::from_secs(600);
 /// How long a connection to a container may carry nothing. It is a kubelet's default.

@@ -30,7 +30,7 @@ const SUCCESS: &[u8] = br#"{"metadata":{},"status":"Success"}"#;
 enum Protocol {
     WebSocket,
     Spdy,
-    /// WebSocket to a replica, and SPDY from there to a kubelet.
+    /// WebSocket to a replica of the control plane, and SPDY from there to a kubelet.
     Translated,
     Port,
     PortInWebSocket,
@@ -296,7 +296,8 @@ async fn spdy_client(case: Case, io: DuplexStream) -> (Vec<u8>, Vec<u8>) {
     (output, status)
 }
 
-/// The client's end of a tunnel: it sends all that `inner` has, and then vanishes.
+/// The client's end of a WebSocket that carries SPDY. It sends all bytes of `inner`, and then drops the connection
+/// without a Close frame.
 async fn wrap_in_websocket(inner: DuplexStream, io: DuplexStream) {
     let (mut to, mut from) = WebSocketStream::from_raw_socket(io, Role::Client, None).await.split();
     let (mut from_inner, mut to_inner) = split(inner);

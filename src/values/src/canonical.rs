@@ -96,7 +96,7 @@ fn custom_head(api_version: &str) -> Vec<u8> {
 /// Whether a custom resource is stored in this version.
 #[must_use]
 pub fn is_in_version(stored: &[u8], api_version: &str) -> bool {
-    // `apiVersion` is the first field, or the last field in objects that controllers wrote.
+    // `apiVersion` is the first field, or the last field in objects that `encode_unread` wrote.
     let head = custom_head(api_version);
     let field = head.get(1..head.len() - 1).unwrap_or_default();
     let is_last =
@@ -253,8 +253,8 @@ impl Prefix {
         &self.served
     }
 
-    /// Two slices that together are the served object; `None` for a custom resource stored in another version or by
-    /// [`encode_unread`]. A stored object always has `metadata`, so it is never an empty map.
+    /// Returns two byte slices that together are the served object, or `None` for a custom resource stored in another
+    /// version or by [`encode_unread`]. A stored object always has `metadata`, so it is never an empty map.
     #[must_use]
     pub fn serve<'a>(&'a self, stored: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
         Some((&self.served, stored.strip_prefix(&*self.stored)?))

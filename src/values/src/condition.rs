@@ -5,7 +5,8 @@ use serde_json::Value;
 use crate::field;
 
 const CONDITIONS: [&str; 2] = ["status", "conditions"];
-/// The fields whose change counts as a change of the condition. All other fields are times and counters.
+/// The fields whose change counts as a change of the condition. All other fields, apart from `type`, are times and
+/// counters.
 const CONTENT: [&str; 3] = ["status", "reason", "message"];
 
 fn has_type(condition: &Value, kind: &str) -> bool {

@@ -94,7 +94,8 @@ pub const REASONS_OF_NODES: [&str; 47] = [
     "DiskAlmostFull",
 ];
 
-/// Reasons of the Events that a control-plane replica derives from the heartbeats of a Node.
+/// This and `DUPLICATE_NODE` are the reasons of the Events that a control-plane replica derives from the heartbeats of
+/// a Node.
 pub const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 pub const DUPLICATE_NODE: &str = "DuplicateNode";
 

@@ -1,6 +1,6 @@
 //! Reading and writing fields of a JSON document by path.
 //!
-//! `null` counts as absent, as in the wire formats. A value of an unexpected type reads as absent and is never
+//! `null` counts as absent, as in the Kubernetes API. A value of an unexpected type reads as absent and is never
 //! overwritten on the way to a field below it. Nothing here depends on a kind.
 
 use serde_json::{Map, Value};
@@ -145,7 +145,7 @@ pub fn retain(document: &mut Value, path: &[&str], keep: impl FnMut(&Value) -> b
     }
 }
 
-/// Makes the value at `path` of `target` equal to that of `source`, absent included.
+/// Copies the value at `path` from `source` to `target`. If `source` has none, removes it from `target`.
 pub fn keep(target: &mut Value, source: &Value, path: &[&str]) {
     set_or_remove(target, path, get(source, path).cloned());
 }
@@ -161,14 +161,16 @@ pub fn size(value: &Value) -> usize {
     }
 }
 
-/// Whether two objects have the same fields, apart from `ignored`. Any other value has no fields.
+/// Whether two objects have the same fields with the same values, apart from the fields in `ignored`. A value that is
+/// not an object counts as having no fields.
 pub fn equal_except(one: &Value, other: &Value, ignored: &[&str]) -> bool {
     let [one, other] = [one, other]
         .map(|value| value.as_object().into_iter().flatten().filter(|(key, _)| !ignored.contains(&key.as_str())));
     one.eq(other)
 }
 
-/// Whether `path` is set. If the path passes through a list, it is enough that one item has the rest of the path.
+/// Whether `path` is set. An empty object or list counts as not set. If the path passes through a list, it is enough
+/// that one item has the rest of the path.
 #[must_use]
 pub fn is_set(place: &Value, path: &[impl AsRef<str>]) -> bool {
     match (place, path) {

@@ -21,7 +21,7 @@ use crate::field_error::{FieldError, FieldErrorReason, Path};
 
 /// Values with more lines than this get no diff.
 const LINES_MAX: usize = 5000;
-/// If more lines lie between the first and the last change, all of them count as changed.
+/// If more than this many lines lie between the first and the last change, all of them count as changed.
 const ALIGNED_MAX: usize = 200;
 /// The number of unchanged lines shown around a change.
 const CONTEXT: usize = 3;

@@ -1,4 +1,4 @@
-//! Kubernetes' `IntOrString`: a count, or a percentage of one. `maxSurge` and `maxUnavailable` are such values.
+//! Kubernetes' `IntOrString`: a count, or a percentage of a total. `maxSurge` and `maxUnavailable` are such values.
 
 use serde_json::Value;
 
@@ -64,7 +64,8 @@ impl RollingBounds {
         let max_surge = count(max_surge, Rounding::Up);
         let mut max_unavailable = count(max_unavailable, Rounding::Down);
 
-        // Validation refuses two zeros, but two percentages can both round to 0, and then the update could not proceed.
+        // Validation refuses two zeros, but a percentage can round to 0. With both bounds at 0, the update could not
+        // proceed.
         if max_surge == 0 && max_unavailable == 0 {
             max_unavailable = 1;
         }

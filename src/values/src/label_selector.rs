@@ -184,7 +184,8 @@ impl LabelSelector {
 }
 
 impl fmt::Display for LabelSelector {
-    /// The text form, ordered by key. It parses to the same selector.
+    /// The text form, ordered by key. It parses to the same selector, except for a selector that matches nothing, which
+    /// has no text form of its own.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (position, Requirement { key, test }) in self.requirements.iter().enumerate() {
             if position > 0 {

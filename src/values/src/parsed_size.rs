@@ -1,4 +1,5 @@
-//! Estimates from JSON text how much memory its parsed value takes. Small objects take a hundred times their text.
+//! Estimates from JSON text how much memory its parsed value takes. A small JSON object can take a hundred times as
+//! many bytes as its text.
 
 /// The size of the first B-tree node of an object.
 const OBJECT_BYTES: usize = 640;

@@ -13,7 +13,8 @@ use crate::stored::put_encoded;
 /// The fields of `metadata`, `spec` and `status`, as they are stored.
 type Sections<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a RawValue>>;
 
-/// An object of a built-in kind whose top-level fields are all objects, such as a Pod.
+/// A partly parsed object of a built-in kind, such as a Pod. If one of its top-level fields is not a JSON object, the
+/// whole object is parsed.
 #[derive(Debug)]
 pub struct PartialObject<'a> {
     key: &'a Key,

@@ -1,6 +1,7 @@
 //! [`Quantity`]: amounts of resources such as `500m`, `1.5Gi` or `12e6`, exact and without floating point.
 //!
-//! Stored as a 128-bit number of nano units; anything finer is rounded up, as in Kubernetes.
+//! A quantity is stored as a 128-bit number of nano units (billionths). Anything finer is rounded up, as in Kubernetes.
+//! In this file, rounding *up* means away from zero.
 
 use std::cmp::Ordering;
 use std::fmt;

@@ -1,5 +1,7 @@
-//! Binds each operator route to its handler, by the route's ID in the OpenAPI document. The paths and methods come from
-//! the route table of `quilt-api`.
+//! Binds each operator route (a route that administers the control plane) to its handler, by the route's ID in the
+//! OpenAPI document.
+//!
+//! The paths and methods come from the route table of `quilt-api`.
 
 use std::any::type_name;
 

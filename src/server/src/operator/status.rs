@@ -1,5 +1,8 @@
 //! Builds the status document of `GET /api/admin/status`: the status of Raft, with the reports of the members, the
 //! alarms and a one-line summary.
+//!
+//! A *report* is what a replica tells the other replicas about itself, such as its version, its certificates and its
+//! own alarms.
 
 use std::time::Duration;
 
@@ -19,7 +22,7 @@ use super::refusal::Refusal;
 use super::{Operator, certificates, inactive};
 use crate::backup::claims;
 
-/// The name of the peer service by which other replicas ask the leader for its status.
+/// The name of the call between replicas with which a replica asks the leader for the leader's status.
 pub(crate) const SERVICE: &str = "operator/status";
 /// After this time without a response from the leader, a replica shows its own status.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,7 +83,8 @@ pub(super) async fn status(
     Ok(Json(document))
 }
 
-/// Returns the leader's status, if the leader responds in time. It waits for an election that is in progress.
+/// Returns the leader's status, if the leader responds in time. If an election is in progress, the call waits for the
+/// new leader, within `LEADER_TIMEOUT`.
 pub(super) async fn leader_status(replica: &Replica) -> Option<status::Status> {
     let response = replica.ask_leader(SERVICE, Bytes::new(), LEADER_TIMEOUT).await.ok()?;
     serde_json::from_slice(&response).ok()
@@ -205,7 +209,8 @@ mod tests {
 
     use super::*;
 
-    /// The document has the oldest readable revision of all clusters and of single ones, and the alarms.
+    /// The document has the alarms, and the oldest revision that can still be read: for all clusters (`floor`), and for
+    /// single clusters (`floors`).
     #[tokio::test]
     async fn the_document_has_history_and_alarms() {
         let replica = Replica::memory(ReplicaId(1)).await;
@@ -300,7 +305,7 @@ mod tests {
         // the summary.
         assert!(document(&Status { has_conflict: true, ..status.clone() }).summary.starts_with("degraded: "));
 
-        // A leader that has not sent this report does not hide the alarms.
+        // If the leader has sent no report on the backups of claims, the alarms come from this replica's own report.
         assert_eq!(document(&Status { leader: Some(ReplicaId(2)), ..status }).alarms, alarms);
         replica.shutdown().await;
     }

@@ -15,11 +15,13 @@ use quilt_raft::Consistency;
 use super::Operator;
 use super::refusal::Refusal;
 
-/// After this time without a leader, a key is checked against this replica's own state.
+/// After this time without an answer from a leader, the request's admin key is checked against this replica's own
+/// state, which may be stale.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const BODY_BYTES_MAX: usize = 4 << 10;
 
-/// An extractor that requires an admin key with all rights, in the newest state that this replica can get.
+/// An extractor that requires an admin key (an operator's credential) with all rights. It looks the key up with a
+/// linearizable read, or in this replica's own state if that read fails.
 pub(super) struct LocalAdmin;
 
 impl FromRequestParts<Operator> for LocalAdmin {

@@ -51,7 +51,8 @@ pub(super) enum Lack {
 pub(super) enum Lending {
     /// Tenants together may borrow the whole common part.
     Whole,
-    /// What tenants borrow counts twice, except for the tenant that borrows most.
+    /// What a tenant borrows counts twice against the common part, except for the tenant that borrows most. The extra
+    /// amount stays free, and is the *headroom*. A holder that may use the reserve needs no headroom.
     WithHeadroom,
 }
 
@@ -129,8 +130,8 @@ impl Ledger {
         None
     }
 
-    /// Returns how much of the common part must stay free after `holder` has borrowed `more`, which makes `in_all` in
-    /// total.
+    /// Returns how much of the common part must stay free after `holder` has borrowed `more`. `in_all` is all that the
+    /// holder has borrowed then.
     fn find_headroom(&self, holder: &Holder, in_all: usize, more: usize) -> usize {
         if self.lending == Lending::Whole || holder.has_reserve() {
             return 0;

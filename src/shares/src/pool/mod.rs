@@ -26,7 +26,7 @@ use self::queue::{Queue, Ticket};
 use crate::holder::Holder;
 use crate::spec::{PoolSpec, Unit};
 
-/// The pools of one replica, for its metrics and alarms. Clones share them.
+/// The list of the pools of one replica, for its metrics and alarms. Clones share the list.
 #[derive(Clone, Debug, Default)]
 pub struct Pools(Arc<Mutex<Vec<Weak<Pool>>>>);
 
@@ -89,14 +89,17 @@ pub struct PoolUsage {
 }
 
 impl Pools {
-    /// Creates a pool that is listed for as long as it exists.
+    /// Creates a pool, and keeps it in this list for as long as the pool exists.
     pub fn open(&self, spec: PoolSpec) -> Arc<Pool> {
         self.register(Pool::new(spec))
     }
 
-    /// Creates a pool like `open`, but with headroom. It is for a resource of which each borrowing tenant also uses an
-    /// amount that the pool cannot measure. To leave room for that, what tenants hold beyond their shares counts twice,
-    /// except for the tenant that borrows most. So a single tenant still gets the whole common part.
+    /// Creates a pool like `open`, but one that keeps some of the common part free (*headroom*) while several tenants
+    /// borrow.
+    ///
+    /// This is for a resource of which each borrowing tenant also uses an amount that the pool cannot measure. To leave
+    /// room for that, what tenants hold beyond their shares counts twice, except for the tenant that borrows most. So a
+    /// single tenant still gets the whole common part.
     pub fn open_with_headroom(&self, spec: PoolSpec) -> Arc<Pool> {
         self.register(Pool::with_lending(spec, Lending::WithHeadroom))
     }
@@ -195,7 +198,7 @@ impl Pool {
         .await
     }
 
-    /// Counts a refusal of `holder`, and describes it.
+    /// Records for the pool's metrics and alarms that `holder` was refused, and returns the error for that holder.
     pub fn refuse(&self, holder: &Holder) -> Full {
         let mut state = self.state.lock();
         let largest = state.ledger.holders().max_by_key(|(_, held)| *held);
@@ -245,7 +248,8 @@ fn serve_queue(mut state: MutexGuard<'_, PoolState>) {
     wakers.into_iter().for_each(Waker::wake);
 }
 
-/// A request in the queue. Dropping it removes it from the queue, and returns any units that it was granted meanwhile.
+/// A request in the queue. Dropping it removes it from the queue, and gives back to the pool any units that it was
+/// granted meanwhile.
 struct QueuedRequest<'a> {
     pool: &'a Pool,
     holder: &'a Holder,
@@ -298,7 +302,7 @@ impl Claim {
         self.take_more(&mut pool.state.lock().ledger, amount).is_ok()
     }
 
-    /// Counts `amount` more even if the pool has no room, because it is in use already.
+    /// Adds `amount` to the claim even if the pool has no room. This is for an amount that is in use already.
     pub fn overdraw(&mut self, amount: usize) {
         let mut state = self.pool.state.lock();
         let room = state.ledger.find_room(&self.holder, amount, None);
@@ -308,7 +312,7 @@ impl Claim {
         self.units.add(units);
     }
 
-    /// Returns what the claim has beyond `amount`.
+    /// Gives back to the pool what the claim has beyond `amount`.
     pub fn shrink_to(&mut self, amount: usize) {
         let surplus = self.amount().saturating_sub(amount);
         if surplus == 0 {

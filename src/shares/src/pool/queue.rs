@@ -13,7 +13,7 @@ pub(super) type Ticket = u64;
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    /// The waiting requests of each holder. No line is empty.
+    /// The waiting requests of each holder. A holder without waiting requests has no entry.
     lines: BTreeMap<Holder, HolderLine>,
     /// The units that were granted to requests, and that these have not collected yet.
     granted: BTreeMap<Ticket, Units>,
@@ -23,7 +23,7 @@ pub(super) struct Queue {
 /// The requests of one holder.
 #[derive(Debug)]
 struct HolderLine {
-    /// When the holder began to wait, or was last served.
+    /// The value of `last_ticket` when the holder began to wait, or was last served.
     since: Ticket,
     requests: BTreeMap<Ticket, Request>,
 }
@@ -71,7 +71,8 @@ impl Queue {
         self.granted.remove(&ticket).unwrap_or_default()
     }
 
-    /// Serves all requests for which `ledger` has room, and returns their wakers.
+    /// Serves all requests for which the pool has room according to `ledger`, its record of what each holder has, and
+    /// returns their wakers.
     pub(super) fn serve(&mut self, ledger: &mut Ledger) -> Vec<Waker> {
         let mut wakers = Vec::new();
         while let Some((holder, ticket, units)) = self.find_next(ledger) {
@@ -95,8 +96,9 @@ impl Queue {
         let mut lines = Vec::from_iter(&self.lines);
         lines.sort_by_cached_key(|(holder, line)| (ledger.held_by(holder).sum(), line.since));
 
-        // Remember the limit at which earlier requests wait, and let no later request take room under it. Otherwise
-        // small requests could keep taking the units that a large one before them waits for.
+        // Remember which limit blocks the earlier requests, such as the size of the whole pool, and let no later
+        // request take units that count against that limit. Otherwise small requests could keep taking the units that a
+        // large one before them waits for.
         let mut awaited = None;
         for (holder, line) in lines {
             let (ticket, request) = line.requests.first_key_value()?;

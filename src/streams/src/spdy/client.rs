@@ -1,5 +1,5 @@
 //! [`run`] is the client's side of a remote command over SPDY, in the protocol `v4.channel.k8s.io`. It talks to a
-//! kubelet or a container runtime.
+//! kubelet or a container runtime, which this file calls the *node*.
 
 use std::future::pending;
 use std::pin::pin;
@@ -19,13 +19,13 @@ use crate::{Input, Outcome, Output, Streams, TerminalSize, Wanted};
 
 /// The maximum size of a node's `metav1.Status`, which repeats the command.
 const STATUS_BYTES_MAX: usize = 1 << 20;
-/// How much output is read and discarded after the client has left. Without a limit, a command such as `yes` would
-/// never end.
+/// How much output is read and discarded after the user's client, such as `kubectl`, has left. Without a limit, a
+/// command such as `yes` would never end.
 const DISCARDED_BYTES_MAX: usize = 1 << 30;
 const CLIENT_GONE: &str = "the client is gone";
 
-/// Connects `streams` to the command of a node, and sends the `metav1.Status` of its end to `finish`. If the receiver
-/// of `finish` is dropped, the node still gets the input that is on its way.
+/// Connects `streams` to a command on the node, and sends the `metav1.Status` with the command's result to `finish`. If
+/// the receiver of `finish` is dropped, the node still gets the input that is on its way.
 pub async fn run(
     node: impl AsyncRead + AsyncWrite + Send + 'static,
     wanted: Wanted,

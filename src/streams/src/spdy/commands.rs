@@ -77,7 +77,8 @@ impl CommandStreams {
     }
 }
 
-/// Runs a command until it has ended, also if the client leaves before.
+/// Accepts the client's streams and passes them to `run`, which runs the command. Waits until the command has ended,
+/// even if the client leaves earlier.
 pub async fn serve<F: Future<Output = Outcome>>(
     io: impl AsyncRead + AsyncWrite + Send + 'static,
     protocol: &str,
@@ -128,7 +129,7 @@ pub async fn serve<F: Future<Output = Outcome>>(
     tokio::join!(run, carry);
 }
 
-/// Resets further streams. Returns at the end of the connection.
+/// Resets every further stream that the client opens. Returns at the end of the connection.
 async fn refuse_more(connection: &mut Connection) {
     while let Some(stream) = connection.next().await {
         let _gone = stream.writer.reset().await;

@@ -27,11 +27,11 @@ const STREAMS_MAX: usize = 2_048;
 /// How much received data of a connection may wait for the readers of its streams. With more, the other side has to
 /// wait.
 const UNREAD_BYTES_MAX: usize = 1024 * 1024;
-/// The memory that a piece of data takes in addition to its bytes.
+/// The memory that a `Piece`, a received part of a DATA frame, takes in addition to its bytes.
 const PIECE_OVERHEAD: usize = 128;
-/// Frames that wait to be sent.
+/// The maximum number of frames that wait to be sent.
 const UNSENT_FRAMES_MAX: usize = 8;
-/// Bytes that are sent at once.
+/// Queued frames are collected into one write until it has at least this many bytes.
 const WRITE_BYTES: usize = 64 * 1024;
 /// How often pings are sent. That the other side is gone is only noticed when something is sent to it.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -102,7 +102,7 @@ struct Piece {
 
 /// The connection's side of an open stream.
 struct OpenStream {
-    /// `None` once the other side has sent the end.
+    /// `None` once the other side has ended its direction of the stream.
     pieces: Option<mpsc::UnboundedSender<Piece>>,
     /// Dropped when the other side resets the stream.
     present: watch::Sender<()>,
@@ -149,7 +149,8 @@ impl Connection {
         Self { opened, last_stream: 0, frames, task }
     }
 
-    /// The next stream that the client opens, or that the server has answered. `None` after the end of the connection.
+    /// On a server, returns the next stream that the client opens. On a client, returns the next of its own streams
+    /// that the server has accepted or reset. `None` after the end of the connection.
     pub async fn next(&mut self) -> Option<Stream> {
         let stream = self.opened.recv().await?;
         self.last_stream = stream.writer.id;
@@ -169,7 +170,8 @@ impl Connection {
         let _stuck = timeout(IDLE_TIMEOUT, self.end(0)).await;
     }
 
-    /// Announces that nothing follows, and waits for the other side to close the connection: see [`LINGER`].
+    /// Sends a GOAWAY frame, and waits until the other side closes the connection or has been silent for [`LINGER`].
+    /// Closing the socket earlier could discard data that the other side has not read yet.
     async fn end(&mut self, last_stream: u32) {
         let _closed = self.frames.send(Sent::GoAway { last_stream }).await;
         let _aborted = (&mut self.task).await;

@@ -16,10 +16,11 @@ use crate::spdy::connection::{Closed, Connection, StreamReader};
 use crate::spdy::headers::Headers;
 use crate::spdy::io::{StreamInput, StreamOutput};
 
-/// A stream with this header asks for the Pod's own address, and so cannot reach a port that listens only on loopback.
+/// quiltd's own stream header, which asks the node to connect to the Pod's IP address instead of `localhost`. Such a
+/// stream cannot reach a port that listens only on loopback.
 pub const POD_ADDRESS: &str = "quilt-pod-address";
 
-/// How long the node may take to read what was sent last.
+/// How long the node may take to read the remaining data after a `Forwarded` is dropped.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connection to a port of a Pod. If the node cannot connect to the port, reading fails with `ConnectionRefused` and

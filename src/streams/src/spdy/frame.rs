@@ -217,7 +217,7 @@ impl Decoder {
     }
 }
 
-/// The first headers of a connection begin its compressed stream.
+/// The zlib header. All header blocks of a connection form one zlib stream, so only the first block begins with it.
 const ZLIB_START: [u8; 2] = [0x78, 0x01];
 
 /// Encodes headers without compressing them, since they are short: as a stored block of deflate, followed by an empty
@@ -253,7 +253,7 @@ pub(crate) fn encode(frame: &Sent, has_begun: &mut bool, buffer: &mut BytesMut) 
         }
         Sent::Reply { stream } => control(SYN_REPLY, &[*stream], &deflate(&Headers::default(), has_begun)),
         Sent::Data { stream, data, fin } => {
-            // The last frame carries the end of the stream.
+            // Long data is split into several frames, of which only the last may have the FIN flag.
             let mut data = data.clone();
             loop {
                 let piece = data.split_to(data.len().min(PIECE_BYTES_MAX));

@@ -45,7 +45,7 @@ pub(super) static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
 pub struct Headers(pub(crate) Vec<(String, String)>);
 
 impl Headers {
-    /// The first value of a header. Its name is in lower case.
+    /// Returns the first value of a header. `name` must be in lower case.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
         let (_, values) = self.0.iter().find(|(found, _)| found == name)?;

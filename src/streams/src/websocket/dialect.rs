@@ -15,7 +15,8 @@ use crate::Answer;
 pub struct Dialect {
     /// Messages are text: the channel as a digit, and the payload in base64.
     is_base64: bool,
-    /// Before version 4 a command ends with the text of its failure, or with nothing.
+    /// The subprotocol is older than `v4.channel.k8s.io`. The server then sends no `metav1.Status` at a command's end:
+    /// only the text of a failure, or nothing after a success.
     is_first_version: bool,
 }
 
@@ -45,7 +46,8 @@ impl Dialect {
         }
     }
 
-    /// Returns the message that tells a client that its command has ended with this `metav1.Status`, if there is one.
+    /// Returns the message that tells a client that its command has ended with this `metav1.Status`. Returns `None` for
+    /// a success in the oldest subprotocols, which have no message for it.
     pub(super) fn describe_end(self, status: &Value) -> Option<String> {
         if self.is_first_version { status["message"].as_str().map(str::to_owned) } else { Some(status.to_string()) }
     }

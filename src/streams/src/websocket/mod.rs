@@ -1,7 +1,8 @@
 //! The server's side of remote commands over WebSocket: the subprotocol `v5.channel.k8s.io` and its predecessors, whose
 //! differences are a [`Dialect`].
 //!
-//! The first byte of a message names its channel. Version 5 can also close the standard input.
+//! The first byte of a message names its channel. `v5.channel.k8s.io` adds a message with which a client closes the
+//! standard input.
 
 mod dialect;
 mod feed;
@@ -49,7 +50,7 @@ pub const COMMANDS: [&str; 6] = [
 ];
 /// The subprotocols of [`serve_ports`].
 pub const PORTS: [&str; 3] = ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", NO_PROTOCOL];
-/// SPDY inside a WebSocket, as `kubectl` has it from 1.31 on.
+/// The subprotocol for SPDY inside a WebSocket, with which `kubectl` 1.31 and later forwards ports.
 pub const PORT_FORWARD: &str = "SPDY/3.1+portforward.k8s.io";
 /// RFC 6455 appends this to the client's key, to compute `Sec-WebSocket-Accept`.
 const ACCEPT_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -67,13 +68,16 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause before the first message. `kubectl` reads from the connection while it still sets up its streams, and
 /// discards what arrives for them until then.
 const FIRST_MESSAGE_DELAY: Duration = Duration::from_millis(100);
-/// The longest message of a client to a command on an agent. Some clients send a whole file as one.
+/// The longest message that an *agent*, quiltd's counterpart of the kubelet, accepts from a client. Some clients send a
+/// whole file as one message.
 const COMMAND_MESSAGE_MAX: usize = 32 << 20;
-/// The longest message in a tunnel, or that a replica translates to SPDY. It is lower than the limit on an agent, since
-/// all tenants share a replica's memory. `kubectl` sends 32 KiB.
+/// The longest message that a replica of the control plane accepts when it unwraps tunnelled SPDY, or translates a
+/// command to SPDY.
+///
+/// It is lower than the limit on an agent, since all tenants share a replica's memory. `kubectl` sends 32 KiB.
 pub(crate) const MESSAGE_MAX: usize = 4 << 20;
 const READ_BYTES: usize = 16 << 10;
-/// Bytes that wait in each stream.
+/// The capacity of each in-memory pipe, such as the one to a command's standard input.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Whether a request asks for a WebSocket.
@@ -131,7 +135,8 @@ pub fn handshake(method: &Method, headers: &HeaderMap, known: &[&str]) -> Result
     Ok(answer)
 }
 
-/// Runs a command until it has ended, also if the client leaves before.
+/// Passes the client's streams to `run`, which runs the command. Waits until the command has ended, even if the client
+/// leaves earlier.
 pub async fn serve<F: Future<Output = Outcome>>(
     io: impl AsyncRead + AsyncWrite,
     dialect: Dialect,
@@ -146,8 +151,11 @@ pub async fn serve<F: Future<Output = Outcome>>(
     tokio::join!(channels.carry(io, dialect, COMMAND_MESSAGE_MAX, status), run);
 }
 
-/// Drives both directions of a connection. When the server has nothing more to send, or cannot, it still reads until the
-/// client closes the connection: see [`LINGER`].
+/// Drives both directions of a connection. When the server has nothing more to send, or cannot, it still reads until
+/// the client closes the connection.
+///
+/// Closing the socket earlier could discard output that the client has not read yet. If all output was sent, the server
+/// gives up once the client has been silent for [`LINGER`].
 async fn exchange(
     send: impl Future<Output = tungstenite::Result<()>>,
     receive: impl Future<Output = tungstenite::Result<()>>,

@@ -1,8 +1,9 @@
 //! [`serve_ports`] forwards ports over WebSocket in the subprotocol `v4.channel.k8s.io`, which Kubernetes' clients for
 //! Python and JavaScript use.
 //!
-//! The request names the ports, and each gets one connection and two channels: for its data, and for the text of an error.
-//! The first message of the server in a channel is the number of the port.
+//! The request names the ports. The first byte of a message names its *channel*. Each port gets one connection and two
+//! channels: for its data, and for the text of an error. The first message of the server in a channel is the number of
+//! the port.
 
 use bytes::Bytes;
 use futures::future::join_all;

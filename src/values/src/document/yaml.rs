@@ -35,7 +35,7 @@ const KEY_BYTES_SHOWN: usize = 256;
 /// Invalid YAML, no document or several, and more values or levels than a JSON body may have.
 pub fn yaml(body: &[u8]) -> Result<Parsed, DecodeError> {
     // Programs usually send JSON, which has a faster parser. Floats and repeated keys follow other rules in YAML, so
-    // such bodies take the slow path.
+    // bodies that have them go to the YAML parser.
     if body.starts_with(b"{\"")
         && body.len() <= MAX_BODY_BYTES
         && let Ok(value) = super::parse_unique(body)
@@ -168,9 +168,10 @@ fn is_empty(event: &Event<'_>) -> bool {
 #[derive(Default)]
 struct DocumentBuilder<'a> {
     events: Vec<(Event<'a>, Marker)>,
-    /// The position of the first event of each anchor, by its number.
+    /// The index in `events` at which the value of each anchor (`&name`) begins, by the number that the parser gives
+    /// the anchor.
     anchors: HashMap<usize, usize>,
-    /// The positions at which the lists and objects that are being read begin.
+    /// The indexes in `events` at which the lists and objects that are being read begin.
     open: Vec<usize>,
     /// The number of aliases that are being read.
     aliases: usize,

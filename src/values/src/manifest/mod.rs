@@ -113,7 +113,7 @@ fn parse(text: &str) -> Result<Vec<YamlDocument>, ManifestError> {
     }
 }
 
-/// Returns an error for the first line that is indented with a non-ASCII space, as pasted from a web page or a word
+/// Returns an error for the first line that begins with a non-ASCII space, as pasted from a web page or a word
 /// processor. YAML takes such a space for text.
 fn find_wide_space(text: &str) -> Option<ManifestError> {
     let is_wide = |line: &str| line.starts_with(|first: char| first.is_whitespace() && !first.is_ascii());

@@ -1,4 +1,4 @@
-//! Writes YAML that parsers of version 1.1 and of 1.2 read as the same value, in the layout of kubectl.
+//! Writes YAML that parsers of YAML 1.1 and of YAML 1.2 read as the same value, in the layout of kubectl.
 
 use std::borrow::Cow;
 

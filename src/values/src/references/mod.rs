@@ -23,7 +23,8 @@ use crate::volumes::{self, BoundVolume, RESIZE_PENDING, ephemeral_claim_name};
 pub const BYTES_MAX: usize = 32 << 20;
 /// The overhead that each variable or file is charged, besides its name and its content.
 const ENTRY_BYTES: usize = 256;
-/// Logins are parsed and copied for each Pod, so an image pull secret counts this many times.
+/// Logins are parsed and copied for each Pod, so the size of an image pull secret counts this many times against the
+/// limit.
 const PULL_SECRET_WEIGHT: usize = 16;
 
 /// Values by their key in a ConfigMap or Secret, by file path, or by variable name.
@@ -86,8 +87,8 @@ impl Source {
     }
 }
 
-/// The resolved references of a Pod. A missing object is listed and is no error: the reference's `optional` decides
-/// whether the Pod can start.
+/// The resolved references of a Pod. A missing ConfigMap or Secret is only listed, and is not an error: the `optional`
+/// field of the reference decides whether the Pod can start.
 #[derive(Default)]
 pub struct Resolved {
     /// The environment variables, by container name. The values are UTF-8.

@@ -28,8 +28,8 @@ pub(super) fn error(text: &str, error: &ScanError) -> DecodeError {
     found
 }
 
-/// The cause of a syntax error. For the first three causes, `error` looks for a more exact position than the parser
-/// reports.
+/// The cause of a syntax error. For the first three causes, the function `error` looks for a more exact position than
+/// the parser reports.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Cause {
     #[error("a tab where YAML allows only spaces: indent with spaces")]
