@@ -1,5 +1,5 @@
-//! [`Stored`] keeps the cluster's network and the node's Pods in memory and on disk, so that the agent can start
-//! without the control plane.
+//! [`Stored`] keeps the cluster's network and the node's Pods in memory and on disk, so that the *agent*, the program
+//! that runs the Pods, can start without the control plane.
 //!
 //! ```text
 //! cluster.jsonl   the node's ID, the cluster's network, and a line for each change since
@@ -49,7 +49,8 @@ pub(crate) type LocalPods = BTreeMap<String, LocalPod>;
 pub struct Stored {
     pub(crate) directory: PathBuf,
     node_id: String,
-    /// The cluster's complete network, without the `None` entries of a delta.
+    /// The cluster's complete network. No entry of its maps is `None`: that occurs only in a *delta*, an update that
+    /// has just the changes, where it deletes the entry.
     pub(crate) cluster: watch::Sender<Arc<ClusterNetwork>>,
     pub(crate) pods: LocalPods,
     saved_pods: LocalPods,
@@ -114,7 +115,8 @@ impl Stored {
             return replaced;
         }
 
-        // A Pod whose policy is deleted keeps that policy until it has stopped.
+        // When the control plane deletes a Pod, it removes the Pod's entry from `pods`. The Pod may still be running
+        // here, so it keeps its last policy until it has stopped.
         for (uid, _) in update.pods.iter().filter(|(_, policy)| policy.is_none()) {
             if let Some(pod) = self.pods.get_mut(uid) {
                 pod.last_policy = self.cluster.borrow().pods.get(uid).cloned().flatten();

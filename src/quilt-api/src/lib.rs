@@ -1,8 +1,11 @@
-//! The Quilt API: a REST API for tenants, operators and node agents. Its workloads, placements and nodes are a view of the
-//! Kubernetes objects that `quilt-kube-api` stores.
+//! The Quilt API: a REST API for tenants, operators and node agents. Its workloads, placements and nodes are a view of
+//! the Kubernetes objects that `quilt-kube-api` stores.
 //!
-//! The modules are layers, and each imports only those below it in this table. To read the crate, begin with `server`, go on
-//! with `request`, and then follow a small handler such as `tenancy/join_tokens.rs`.
+//! A *tenant* owns clusters, an *operator* administers the control plane, and an *agent* runs the Pods of one node. A
+//! *placement* is one replica of a workload, as this API shows a Pod.
+//!
+//! The modules are layers, and each imports only those below it in this table. To read the crate, begin with `server`,
+//! go on with `request`, and then follow a small handler such as `tenancy/join_tokens.rs`.
 //!
 //! | module | job |
 //! | --- | --- |

@@ -1,5 +1,9 @@
 //! The nftables sets and chains that every node has. Services and Pods add elements to the sets, and chains that these
-//! elements jump to. A *frontend* is an address, protocol and port that clients connect to.
+//! elements jump to.
+//!
+//! A *frontend* is an address, protocol and port that clients connect to. The *agent* is the program that runs the
+//! node's Pods and writes these rules. It also serves DNS and the Kubernetes API to the Pods, at the address of the
+//! node's bridge. A *replica* is a server of the control plane.
 
 use super::table::{Object, any_of};
 use crate::layout::{Layout, POD_LINK_PREFIX, VXLAN_ID, VXLAN_PORT};
@@ -29,9 +33,9 @@ const SETS: [(&str, &str); 16] = [
     ("egress", "type ipv4_addr : verdict"),
     ("peers", "type ipv4_addr"),
     ("replicas", "type ipv4_addr . inet_service"),
-    // The elements of these two sets expire unless the agent keeps refreshing them. Once `serving` is empty, new DNS
-    // and API connections go to the fallback servers in `standby`. Once `running` is empty, the open connections to the
-    // agent are reset.
+    // The elements of `serving` and `running` expire unless the agent keeps refreshing them. Once `serving` is empty,
+    // new DNS and API connections go to the fallback servers in `standby`. Once `running` is empty, the open
+    // connections to the agent are reset.
     ("serving", "type ipv4_addr; flags dynamic,timeout; timeout 2s"),
     ("running", "type ipv4_addr; flags dynamic,timeout; timeout 6s"),
     ("standby", "type ipv4_addr . inet_proto . inet_service : verdict"),

@@ -1,5 +1,8 @@
 //! [`Rules`] computes the nftables table `ip quilt` from the cluster's network and the node's Pods. It does no IO.
 //!
+//! The *agent* is the program that runs the node's Pods and serves DNS and the Kubernetes API to them. A *replica* is a
+//! server of the control plane.
+//!
 //! A *frontend* is an address, protocol and port that clients connect to. Services, host ports and the agent make
 //! *claims* on frontends, each with a *target* that says where the connections go. If claims collide, their *rank*
 //! decides. From the strongest to the weakest, the ranks are: the address of the Kubernetes API, a cluster IP, the
@@ -53,7 +56,7 @@ pub(crate) struct Rules {
     /// The table objects that redirect DNS queries to other nodes, and API connections to the replicas, while the agent
     /// is down.
     standby: Vec<Object>,
-    /// The UDP frontends that have changed since their flows were last checked.
+    /// The UDP frontends that have changed since the kernel's tracked flows were last checked with `is_stale_flow`.
     changed_udp: BTreeSet<Frontend>,
 }
 
@@ -127,8 +130,8 @@ impl Rules {
         }
     }
 
-    /// Adds, changes or removes the rules of a Pod. No two Pods may have the same address. A Pod whose policy is
-    /// unknown is cut off.
+    /// Adds, changes or removes the rules of a Pod. No two Pods may have the same address. If a Pod's network policy is
+    /// unknown, the Pod gets a policy that allows nothing.
     pub(crate) fn set_pod(&mut self, uid: &str, pod: Option<&LocalPod>, cluster: &ClusterNetwork) {
         let (old_claims, old_objects) = self.pods.remove(uid).unwrap_or_default();
         let mut claims = Vec::new();
@@ -145,7 +148,8 @@ impl Rules {
         self.table.replace(old_objects, objects);
     }
 
-    /// Keeps Services from taking these addresses of replicas, and the default peer port of their hosts.
+    /// Keeps Services from taking these addresses of replicas. On each of their hosts, also protects the default port
+    /// at which replicas talk to each other.
     pub(crate) fn set_replicas(&mut self, addresses: &[SocketAddrV4]) {
         let keys =
             addresses.iter().flat_map(|at| [at.port(), DEFAULT_PEER_PORT].map(|port| format!("{} . {port}", at.ip())));

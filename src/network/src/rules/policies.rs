@@ -1,4 +1,7 @@
 //! Compiles the network policy of a Pod into nftables chains, which return for allowed packets and drop the rest.
+//!
+//! A Pod's *policy* is what all NetworkPolicies together allow it, as lists of address ranges (*peers*) and port
+//! ranges. The *agent* is the program that runs the node's Pods. A *replica* is a server of the control plane.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -8,8 +11,10 @@ use super::table::{Object, any_of, push_chain};
 use super::{protocol_name, standby};
 use crate::layout::Layout;
 
-/// Up to this many pairs of a peer and a port get a rule each, instead of one rule with sets. The time to load sets
-/// grows with the square of their number, and each set slows down every later run of `nft`.
+/// If a rule of a policy has up to this many pairs of a peer and a port range, each pair gets its own nftables rule.
+///
+/// More pairs become one nftables rule with anonymous sets. Sets are avoided because the time to load them grows with
+/// the square of their number, and each set slows down every later run of `nft`.
 const PLAIN_RULES_MAX: usize = 32;
 
 pub(super) fn objects(address: Ipv4Addr, policy: &PodPolicy, layout: &Layout, cluster: &ClusterNetwork) -> Vec<Object> {
@@ -63,20 +68,25 @@ fn ranges<T: Ord + std::fmt::Display>(ranges: impl Iterator<Item = (T, T)>) -> V
     ranges.map(text).collect()
 }
 
-/// Returns the ranges one by one, or as a single set if they are part of too many `pairs`.
+/// Returns the ranges one by one, or as a single set if `pairs`, the number of nftables rules that the policy's rule
+/// would need without sets, is too large.
 fn patterns(ranges: &[String], pairs: usize) -> Vec<String> {
     if pairs <= PLAIN_RULES_MAX { ranges.to_vec() } else { vec![any_of(ranges)] }
 }
 
-/// Returns the egress rules for the ports that actually serve DNS and the API to Pods: those of the agent and, while it
-/// is down, those of other nodes and of the replicas. No policy names these ports, so each is allowed if the policy
-/// allows the DNS or API address that is redirected to it.
+/// Returns the egress rules for a Pod's connections to DNS and to the Kubernetes API.
+///
+/// A Pod connects to the cluster IP of DNS or of the API. Before the policy is checked, DNAT redirects the connection
+/// to a port of the agent. While the agent is down, DNS goes to other nodes instead, and the API to the replicas.
+/// Policies do not name these destinations, so each is allowed if the policy allows the cluster IP. The API is also
+/// allowed if the policy allows the address of any replica.
 fn rules_for_agent(allowed: &[PolicyRule], layout: &Layout, cluster: &ClusterNetwork) -> Vec<String> {
     let api = layout.api_address();
     let dns = layout.dns_address();
     let replicas = standby::list_replicas(cluster);
-    // Replicas on loopback, such as those of `quiltd dev`, are not listed. So if the list is empty, test the policy
-    // against the default API port on loopback.
+    // `replicas` has the endpoints of the Service `default/kubernetes`. It lacks replicas that listen on loopback, such
+    // as those of the command `quiltd dev`. So if it is empty, test the policy against the default API port on
+    // loopback.
     let local = replicas.is_empty().then(|| SocketAddrV4::new(Ipv4Addr::LOCALHOST, crate::layout::DEFAULT_API_PORT));
     let allows_api = replicas.into_iter().chain(local).chain([api]).any(|to| allows(allowed, Protocol::Tcp, to));
 

@@ -53,10 +53,11 @@ pub(super) type Claim = (Frontend, Rank, Target);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Target {
-    /// The endpoints. An empty list refuses connections. `None` drops them, because only other nodes have endpoints.
+    /// The endpoints. An empty list refuses connections. `None` drops them: the traffic policy is `Local`, and only
+    /// other nodes have endpoints.
     endpoints: Option<Vec<SocketAddrV4>>,
     outside: OutsideClients,
-    /// The only clients that may connect.
+    /// The only clients that may connect. `None` admits all.
     sources: Option<Vec<Ipv4Net>>,
     /// For session affinity: the Service's cluster IP and port, and the seconds for which a client is remembered. All
     /// frontends of that Service port send a remembered client to the same endpoint.
@@ -177,7 +178,8 @@ fn push_affinity(
     push_chain(objects, "affinity", known.into_iter().chain(new).chain(last).collect())
 }
 
-/// Returns the claims for the API and DNS, which the agent serves.
+/// Returns the claims for the Kubernetes API and DNS. The *agent*, the program that runs the node's Pods, serves both
+/// at the address of the node's bridge.
 pub(super) fn claims_of_agent(layout: &Layout) -> Vec<Claim> {
     let claim = |at: SocketAddrV4, protocol, rank, port| {
         let frontend = Frontend { address: Some(*at.ip()), protocol, port: at.port() };

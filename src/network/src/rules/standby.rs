@@ -1,5 +1,7 @@
-//! The nftables objects that keep the API and DNS reachable for Pods while the agent, which normally serves both, is
-//! stopped or hangs. API connections then go to the replicas, and DNS queries to other nodes.
+//! The nftables objects that keep the Kubernetes API and DNS reachable for Pods while the node's *agent*, the program
+//! that runs the Pods and normally serves both, is stopped or hangs.
+//!
+//! API connections then go to the *replicas*, the servers of the control plane, and DNS queries go to other nodes.
 //!
 //! The agent's name server sends itself a datagram a few times a second. A rule refreshes the elements of the sets
 //! `serving` and `running` at each datagram. Without datagrams the elements expire, so the kernel notices by itself

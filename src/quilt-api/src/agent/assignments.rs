@@ -4,7 +4,8 @@
 //! A *placement* is a Pod that is assigned to a node. Agents refer to it by its *placement id*, which is the Pod's uid
 //! or, for a Pod of a Quilt Workload, the value of an annotation. A Pod that replaces another one keeps that value, so
 //! several Pods can have the same placement id. The *owner* of a Pod is the object that controls it, such as a
-//! ReplicaSet.
+//! ReplicaSet. A Pod's *workload* is the owner, or the Deployment above the owner, in the form in which the Quilt API
+//! shows its own kind Workload. A Pod without an owner is its own workload.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -44,9 +45,13 @@ pub(super) struct Assignments {
     /// The keys of everything that the list depends on besides the Pods of the node, including objects that do not
     /// exist.
     pub(super) dependencies: Arc<[Key]>,
-    /// The first entries of `dependencies` are the keys of the Pods' owners. This field has a hash of each such owner.
+    /// The first entries of `dependencies` are the keys of the Pods' owners. For each such owner, this field has a hash
+    /// of what the owner contributes to the entity tag.
     pub(super) owners: Arc<[u64]>,
-    /// Terminating Pods that the list omits. They are removed from the store when the agent gets the list.
+    /// Terminating Pods that the list omits, because this agent does not report the end of Pods and stops a Pod when it
+    /// disappears from the list.
+    ///
+    /// They are removed from the store when the agent gets the list.
     pub(super) ended: Vec<StoredObject>,
 }
 
@@ -167,9 +172,9 @@ impl Assignments {
         let mut tag = EntityTag::default();
         document.write(r#"{"assignments":["#);
         for (index, (placement, workload, bound)) in list.iter().enumerate() {
-            // The entity tag is a hash of JSON text, and replicas of all releases must compute the same tag. So the
-            // materials and the placement are both rendered with their JSON keys in alphabetical order (`json!` sorts
-            // them).
+            // The entity tag is a hash of JSON text, and every replica must compute the same tag, whichever quiltd
+            // release it runs. So the materials and the placement are both rendered with their JSON keys in
+            // alphabetical order (`json!` sorts them).
             let materials = materials.render_for_pod(&bound.pod)?;
             let placement = json!(placement).to_string();
             let terminating = if bound.terminating { "true" } else { "false" };
@@ -183,7 +188,8 @@ impl Assignments {
             document.write(format!(r#"{}{{"placement":{placement},"workload":"#, if index == 0 { "" } else { "," }));
             document.share(&workload.document);
             document.write(r#","pod":"#);
-            // Stored objects have no `apiVersion` and `kind`: the prefix with both replaces the opening brace.
+            // Stored objects have no `apiVersion` and `kind`. `typed` is an opening brace followed by both fields, and
+            // replaces the opening brace of the stored JSON.
             document.write(typed.bytes());
             document.write(bound.stored.get(1..).unwrap_or(b"}"));
             document.write(r#","materials":"#);

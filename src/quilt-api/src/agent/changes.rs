@@ -16,8 +16,10 @@ use tokio::time::Instant;
 
 /// The delay after a change, so that Pods that are bound to the node in quick succession are returned in one response.
 pub(super) const SETTLE: Duration = Duration::from_millis(5);
-/// How long a response is delayed if only reports of the agent itself have changed its Pods. Otherwise a node that
-/// starts a hundred Pods would get a response after each report.
+/// How long a response is delayed if only the status of the node's Pods has changed.
+///
+/// The node's agent reports that status itself. Without the delay, a node that starts a hundred Pods would get a
+/// response after each report.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of objects that one poll watches individually.
 const WATCHES_MAX: usize = 512;

@@ -25,7 +25,8 @@ use crate::request::objects::ObjectTarget;
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
 
-/// A request of a node about one of its Pods.
+/// A request of a node's agent about one of the node's Pods. `placement` is the id by which the agent refers to the
+/// Pod, the `{p}` of the path.
 #[derive(Clone, Copy)]
 pub(crate) struct PodCall<'a> {
     pub(crate) agents: &'a AgentState,
@@ -53,7 +54,7 @@ impl PodCall<'_> {
     pub(super) fn find_volume(self, view: &View, name: &str) -> Result<FoundVolume, Problem> {
         let agent = self.call.agent(view, self.cluster, self.node)?;
         let found = find(&self.agents.bound, view, self.cluster, &agent.node, self.placement)?;
-        // These errors are 409 and not 404, because an agent of release 0.4.0 takes a 404 to mean that the replica is
+        // These errors are 409 and not 404, because an agent of quiltd 0.4.0 takes a 404 to mean that the replica is
         // too old to have this route.
         let pod = found.ok_or_else(|| conflict("the node has no such placement"))?.pod;
         let source = field::items(&pod.value, &["spec", "volumes"]).iter().find(|volume| volume["name"] == name);

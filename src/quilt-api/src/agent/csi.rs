@@ -1,6 +1,8 @@
-//! `POST .../placements/{p}/csi-volume`: returns all that a node has to pass to the CSI driver of a Pod's volume. A
-//! kubelet reads this from six kinds of objects. With this route, a node gets the Secrets of a volume only while it has
-//! a Pod that uses the volume.
+//! `POST .../placements/{p}/csi-volume`: returns all that a node has to pass to the CSI driver of a Pod's volume. `{p}`
+//! is the id by which the node's agent refers to the Pod.
+//!
+//! A kubelet reads the same information from six kinds of objects. With this route, a node gets the Secrets of a volume
+//! only while it has a Pod that uses the volume.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -80,7 +80,10 @@ pub(crate) async fn report(
 }
 
 /// Gives the Node the labels and ids of the valid drivers. Returns their entries for the CSINode, and why the other
-/// drivers are refused. As with a kubelet, the labels of a driver stay when the driver is gone.
+/// drivers are refused.
+///
+/// `known` has the entries of the stored CSINode. As with a kubelet, the labels of a driver stay when the driver is
+/// gone.
 fn add_drivers(node: &mut Value, drivers: &[CsiDriver], known: &[Value]) -> (Vec<Value>, Strings) {
     let mut entries = Vec::new();
     let mut ids = Strings::new();

@@ -1,4 +1,5 @@
-//! `POST .../deregister`: an agent deletes its own node, with the same effect as a DELETE request of the tenant.
+//! `POST .../deregister`: an agent deletes its own node, with the same effect as when the cluster's owner deletes the
+//! node through the Quilt API.
 
 use quilt_kube_api::http::problem::Problem;
 

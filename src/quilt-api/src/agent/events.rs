@@ -36,7 +36,8 @@ pub(crate) async fn report(
         reported.push(event);
     }
 
-    // Ignore Events about Pods of other nodes. If the Pod does not exist any more, accept the Event.
+    // Ignore Events about Pods of other nodes. If the Pod does not exist any more, accept the Event as long as its
+    // namespace exists.
     let known = call.read(|view| {
         let agent = call.agent(view, cluster, node)?;
         let mut known = Vec::with_capacity(reported.len());

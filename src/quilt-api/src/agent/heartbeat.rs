@@ -56,8 +56,10 @@ fn read_ca_digest(headers: &HeaderMap) -> Option<&str> {
     Digest::from_hex(text).map(|_| text)
 }
 
-/// Reads the header in which an agent names the last request to restart that it got, and says why it has not restarted.
-/// Only agents that support such requests send it.
+/// Reads the header about restarts.
+///
+/// The control plane can ask an agent to restart. In this header the agent names the last such request that it got, and
+/// says why it has not restarted. Only agents that support such requests send it.
 fn read_restart(headers: &HeaderMap) -> Option<Value> {
     let text = headers.get(restart::HEADER)?.to_str().ok()?;
     Some(text.get(..restart::HEADER_BYTES_MAX).unwrap_or(text).into())
@@ -140,8 +142,9 @@ pub(crate) async fn heartbeat(
         if refused.is_some() { Ok(plan) } else { call.record_reply(plan, |_| Reply::success()) }
     };
 
-    // If the Node needs no change, `write` confirms that result, and with it the node's token, on a linearizable view.
-    // So every replica refuses a revoked token at once. Linearizable reads are batched, which keeps this cheap.
+    // If the Node needs no change, `write` confirms that result, and with it the token that authenticates the agent, on
+    // a linearizable view. So every replica refuses a revoked token at once. Linearizable reads are batched, which
+    // keeps this cheap.
     let written = call.write(plan).await?;
     let (name, refused, events) = written.answer;
 

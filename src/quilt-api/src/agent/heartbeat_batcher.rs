@@ -4,7 +4,8 @@
 //! limits of any one request.
 //!
 //! A heartbeat is *unchanged* if it equals the previous one of its node. Any other is *handled in full* before it gets
-//! here: the node's token is checked, and the Node object is updated. The two kinds are sent in separate batches.
+//! here: the token that authenticates the node's agent is checked, and the Node object is updated. The two kinds are
+//! sent in separate batches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,8 +44,8 @@ type Beats = Arc<Mutex<Vec<(Beat, Option<NodeUsage>)>>>;
 pub(crate) enum Beat {
     /// The heartbeat was handled in full, which includes the check of its token.
     Confirmed(NodeName),
-    /// The heartbeat equals the last one. A linearizable read has still to confirm that its node and token are
-    /// unchanged.
+    /// The heartbeat equals the last one. A linearizable read has still to confirm that the stored records of its Node,
+    /// its token and its cluster are unchanged.
     Unchanged(Arc<Unchanged>),
 }
 

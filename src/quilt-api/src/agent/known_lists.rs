@@ -26,7 +26,7 @@ use crate::response::reply::is_known;
 #[derive(Default)]
 pub(crate) struct KnownLists(NodeCache<Key, Arc<KnownList>>);
 
-/// The entity tag of a list, and the versions of all that the list was built from.
+/// The entity tag (`ETag`) of a list, and the versions of all that the list was built from.
 #[derive(Clone)]
 struct KnownList {
     tag: String,
@@ -134,8 +134,9 @@ impl KnownLists {
         let (view, (pods, version)) = bound.read(view, cluster, |pods| (pods.on(name), pods.version_on(name)))?;
         let list = Assignments::build(&view, cluster, root, node, pods)?;
 
-        // A list that omits deleted Pods (`ended`) is not remembered. The poll removes those Pods from the store, which
-        // can fail. The next poll then has to build the list again to find them.
+        // `ended` has the terminating Pods that the list omits, and that the poll goes on to remove from the store. A
+        // list with such Pods is not remembered, because their removal can fail. The next poll then has to build the
+        // list again to find them.
         if list.ended.is_empty() {
             let known = KnownList {
                 tag: list.tag.clone(),

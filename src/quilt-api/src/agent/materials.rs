@@ -1,6 +1,7 @@
-//! [`Materials`]: renders, as JSON, the *materials* of the Pods in the list that a node's agent gets. These are what
-//! the Pods take from other objects: variables and files from ConfigMaps and Secrets, logins for registries, and the
-//! locations of claims.
+//! [`Materials`]: renders, as JSON, the *materials* of the Pods in the list that a node's agent gets.
+//!
+//! Materials are what the Pods take from other objects: variables and files from ConfigMaps and Secrets, logins for
+//! registries, and the locations of the data of PersistentVolumeClaims.
 //!
 //! Each object is read once, and each value is encoded once. A Pod that would make the list too large gets nothing, and
 //! the other Pods are not affected.
@@ -27,8 +28,9 @@ use super::tokens::needs_tokens;
 use crate::response::refuse;
 use crate::response::reply::Document;
 
-/// The maximum total size of the materials in a list, not counting Pods with small materials (see below). With those,
-/// the total stays below 64 MiB, which is the most that an agent of release 0.3.0 reads of a response.
+/// The maximum total size of the materials in a list, not counting Pods with small materials (see below).
+///
+/// With those, the total stays below 64 MiB, which is the most that an agent of quiltd 0.3.0 reads of a response.
 const LIST_BYTES_MAX: usize = 44 << 20;
 /// Pods with materials up to this size count against a separate limit, [`SMALL_SHARE_BYTES`], which large Pods cannot
 /// use up.
@@ -191,7 +193,7 @@ impl<'a> Materials<'a> {
         };
 
         // A volume whose directory has yet to be filled, from another volume or from a backup, is treated as absent.
-        // Otherwise an agent of release 0.3.0, which cannot fill a directory, would create an empty one for it.
+        // Otherwise an agent of quiltd 0.3.0, which cannot fill a directory, would create an empty one for it.
         let is_unfilled = |volume: &Value| {
             let annotations = &volume["metadata"]["annotations"];
             annotations[quilt_values::volumes::SOURCE].is_string()

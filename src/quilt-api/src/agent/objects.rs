@@ -133,7 +133,8 @@ pub(crate) async fn get(
                 document.share(&open_secret(&call.api.options.root_key, key, record)?.to_string().into());
             }
             Some((record, key)) => {
-                // Stored objects have no `apiVersion` and `kind`: the prefix with both replaces the opening brace.
+                // Stored objects have no `apiVersion` and `kind`. The prefix is an opening brace followed by both
+                // fields, and replaces the opening brace of the stored JSON.
                 document.write(object_prefix(key)?.bytes());
                 document.share(&record.value.slice(record.value.len().min(1)..));
             }

@@ -1,7 +1,8 @@
-//! `POST .../directories`: a node reports which directories of volumes it has. They may disagree with the stored
-//! PersistentVolumes, as after a restore of the control plane. The Node then gets an annotation that lists the
-//! *orphans*: directories without a volume, and volumes without a directory. Nothing is deleted or created because of a
-//! report.
+//! `POST .../directories`: a node reports the directories in which it keeps the data of PersistentVolumes.
+//!
+//! The directories may disagree with the stored PersistentVolumes, as after a restore of the control plane. The Node
+//! then gets an annotation that lists the *orphans*: directories without a volume, and volumes without a directory.
+//! Nothing is deleted or created because of a report.
 
 use std::collections::BTreeSet;
 
@@ -48,6 +49,9 @@ pub(crate) async fn record_directories(
 }
 
 /// Finds the directories that no PersistentVolume names, and the volumes whose directory is missing.
+///
+/// A volume's `handle` is the name of its directory. Its `mark` is an annotation which records that the directory was
+/// created, so a volume without a mark is not reported as missing.
 fn find_orphans(view: &View, agent: &Agent, report: &DirectoryReport) -> Result<Orphans, Problem> {
     let present: BTreeSet<&str> = report.handles.iter().map(String::as_str).filter(|name| is_segment(name)).collect();
 

@@ -104,7 +104,8 @@ impl Index for Peers {
     }
 }
 
-/// Returns the address at which other nodes reach a node: the private address if it is IPv4, else the public one.
+/// Returns the address at which other nodes reach a node: its `InternalIP` if that is IPv4, or else its `ExternalIP` if
+/// that is IPv4.
 pub(super) fn reachable(node: &StoredObject) -> Option<&str> {
     ["InternalIP", "ExternalIP"]
         .into_iter()

@@ -260,8 +260,8 @@ fn use_token(call: &Call<'_>, token: &JoinToken) -> Op {
     put_expiring_record(&token.key, &left, ttl_ms)
 }
 
-/// Returns the subnet with the number `next`: the name of its record, its CIDR, and the precondition that it is still
-/// free.
+/// Returns the node subnet with the number `next` in the cluster's Pod CIDR: the name of the record that reserves it,
+/// its CIDR, and the precondition that it is still free.
 fn free_subnet(cluster: &Cluster, next: u64) -> Result<(String, Ipv4Block, Compare), Problem> {
     let block = Ipv4Block::parse(&cluster.pod_cidr).map_err(refuse::internal)?;
     let Some(part) = block.subnet(cluster.node_cidr_prefix, next) else {

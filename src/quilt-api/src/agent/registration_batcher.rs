@@ -35,7 +35,8 @@ const BATCH_MAX: usize = 64;
 /// No further registration is added to a transaction once it has this many bytes.
 const BYTES_MAX: usize = TXN_BYTES_MAX / 4;
 
-/// The replies, in the order of the registrations. `None` for a registration that was refused.
+/// The replies, in the order of the registrations. `None` for a registration that was refused, or that did not fit into
+/// the transaction.
 type Replies = Arc<[Option<Registered>]>;
 /// The result of a batch, and how long the last attempt of its transaction took.
 type Committed = Shared<BoxFuture<'static, (Result<Replies, Problem>, Duration)>>;
@@ -57,7 +58,7 @@ pub(crate) struct Registrations {
 
 impl Registrations {
     /// Registers a node, together with others that are waiting. Returns the body of the reply, or `None` if the
-    /// registration was refused on a view that may be stale.
+    /// registration was refused on a view that may be stale, or did not fit into the transaction.
     pub(super) async fn register(
         &self,
         cluster: &str,

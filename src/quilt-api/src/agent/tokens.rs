@@ -1,5 +1,7 @@
 //! `POST .../placements/{p}/tokens`: issues the service-account tokens that the projected volumes of a Pod ask for.
-//! They are bound to the Pod, and a node gets none for Pods of other nodes.
+//!
+//! `{p}` is the id by which the node's agent refers to the Pod. The tokens are bound to the Pod, and a node gets none
+//! for Pods of other nodes.
 
 use quilt_api_types::agents::{PodToken, PodTokens};
 use quilt_kube_api::access::authn::service_account_claims::Binding;

@@ -1,9 +1,9 @@
 //! [`UnchangedHeartbeats`]: recognises heartbeats that change nothing, without parsing any object.
 //!
-//! What a heartbeat changes depends on its body and on three stored records: that of the cluster, that of the *node
-//! token* (the credential of the node's agent), and the Node. Suppose that an earlier heartbeat with the same body has
-//! changed nothing, and the records still have the same revisions. Then the new heartbeat changes nothing either, and
-//! its token is still valid.
+//! What a heartbeat changes depends on its body, on two of its headers, and on three stored records: that of the
+//! cluster, that of the *node token* (the credential of the node's agent), and the Node. Suppose that an earlier
+//! heartbeat with the same body and headers has changed nothing, and the records still have the same revisions. Then
+//! the new heartbeat changes nothing either, and its token is still valid.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hash, Hasher};
@@ -29,7 +29,7 @@ pub(crate) struct Unchanged {
     /// The name of the Node object.
     pub(crate) node: String,
     node_id: String,
-    /// A hash of the heartbeat's body.
+    /// A hash of the heartbeat's body and of the two headers.
     body: u64,
     /// The three records that the heartbeat depends on, with the revisions at which they were read.
     records: [(Key, Revision); 3],
@@ -111,9 +111,11 @@ impl UnchangedHeartbeats {
         Ok(())
     }
 
-    /// Hashes what a heartbeat reports: everything but `usage` and `metrics`, which are not stored. `None` if `usage`
-    /// is not valid. The hash is randomly keyed, so nodes cannot predict collisions. A collision would only make the
-    /// replica ignore a change that the same node has reported.
+    /// Hashes what a heartbeat reports: the headers about the agent's CA and about restarts, and the body without
+    /// `usage` and `metrics`, which are not stored. `None` if `usage` is not valid.
+    ///
+    /// The hash is randomly keyed, so nodes cannot predict collisions. A collision would only make the replica ignore a
+    /// change that the same node has reported.
     fn hash(&self, headers: &HeaderMap, body: &Map<String, Value>) -> Option<u64> {
         let mut hasher = self.hasher.build_hasher();
         headers.get(CA_HEADER).map(HeaderValue::as_bytes).hash(&mut hasher);

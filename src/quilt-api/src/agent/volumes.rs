@@ -2,8 +2,9 @@
 //! PersistentVolume. The control plane grants this by writing to the PersistentVolume. So it grants nothing on an
 //! outdated version of the volume, and the decision survives the loss of the node's disk.
 //!
-//! The *handle* of a volume is the name of its directory. Its *mark* is an annotation which records that the directory
-//! was created, so that a lost directory is never replaced by an empty one.
+//! The *handle* of a volume is the name of its directory. Its *mark* is a string that the agent chooses and that is
+//! stored in an annotation of the volume. It records that the directory was created, so that a lost directory is never
+//! replaced by an empty one.
 
 use quilt_api_types::agents::{VolumeCreation, VolumeDirectory};
 use quilt_api_types::volume_backups::{FILLED, VolumeSource};
@@ -75,12 +76,15 @@ pub(crate) async fn record_creation(
             check_original(view, &volume, source)?;
         }
 
-        // Only a volume that was provisioned for its claim may get a new, empty directory: any other volume refers to
-        // existing data.
+        // A volume that is filled from a backup or from another volume (`source`) counts as new if the agent's mark
+        // begins with `FILLED`, which says that the agent has filled the directory.
+        //
+        // Otherwise, only a volume that was provisioned for its claim may get a new, empty directory: any other volume
+        // refers to existing data.
         //
         // The volume must also be newer than its Node. A Node can be deleted and created again under the same name on
         // another machine, so an older volume may have its directory on the earlier machine. A missing mark does not
-        // rule that out, because agents of release 0.3.0 created directories without recording a mark.
+        // rule that out, because agents of quiltd 0.3.0 created directories without recording a mark.
         let is_provisioned =
             directory.handle == name && name.strip_prefix("pvc-") == Some(volume.text(&["spec", "claimRef", "uid"]));
         let is_new = match directory.source {
@@ -153,6 +157,9 @@ pub(crate) async fn begin_deletion(call: &Call<'_>, cluster: &str, node: &str, n
 
 /// Fails unless the data of a volume is to be deleted. Returns a precondition for the transaction: that the claim to
 /// which the volume was bound is unchanged, or still absent.
+///
+/// `epoch` is the revision at which the control plane was last restored from a backup. A volume from before that
+/// revision keeps its data until it has been reviewed, because a user may have undone its deletion after the backup.
 fn check_released(view: &View, volume: &StoredObject, epoch: u64) -> Result<Compare, Problem> {
     if awaits_review(&volume.value, creation_revision(view, volume)?.unwrap_or_default(), epoch) {
         return Err(refuse_volume(volume.name(), "keeps its data: its deletion is older than the last restore"));
@@ -176,7 +183,7 @@ fn check_released(view: &View, volume: &StoredObject, epoch: u64) -> Result<Comp
     Ok(Compare::at(&key, claim.map_or(Revision::new(0), |claim| claim.revision)))
 }
 
-/// Whether a name of a cluster, a namespace or a claim can be one segment of a path.
+/// Whether a name, such as a handle or the name of a cluster, a namespace or a claim, can be one segment of a path.
 pub(crate) fn is_segment(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     (1..=253).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)

@@ -84,7 +84,7 @@ pub(super) fn is_left_out(key: &Key, object: &Value, portable: &Value) -> bool {
         ("", "services") if (parts.namespace, parts.name) == API_SERVICE => true,
         // An object that has an owner, and was not applied from a manifest, is left out. A Kubernetes operator has
         // created it and copied the application's label from the owner. That operator will create it in another cluster
-        // too.
+        // too. A Secret with a service-account token is the exception, and is exported.
         _ => {
             !field::items(object, &["metadata", "ownerReferences"]).is_empty()
                 && !stored::is_applied(object)

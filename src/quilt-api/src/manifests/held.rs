@@ -68,7 +68,8 @@ struct Owner {
     uid: String,
 }
 
-/// Reads the objects of a cluster, without Events and without objects that are being deleted.
+/// Reads the objects of a cluster, without Events, the control plane's internal records, and objects that are being
+/// deleted.
 pub(super) fn members(api: &Api, view: &View, cluster: &str) -> Result<BTreeMap<Key, Member>, Problem> {
     let mut members = BTreeMap::new();
     let mut labelled = Vec::new();

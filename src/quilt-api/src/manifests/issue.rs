@@ -21,7 +21,7 @@ pub(super) struct Issue {
     pub(super) hint: Option<String>,
 }
 
-/// Words in error texts that the client mentioned above takes for a network failure.
+/// The misleading words: if an error text has one of them, an existing client of this API reports a network failure.
 const MISLEADING: [&str; 6] = ["connection", "timed out", "dns", "status=401", "status=403", "status=407"];
 
 /// Phrases of Kubernetes' validation that contain a misleading word, each with a replacement that still reads well.

@@ -59,7 +59,7 @@ pub(crate) enum Request {
     Diff(Body),
     Apply(Body),
     Export(Body),
-    /// The query string, and the id of the apply.
+    /// Gets the stored report of an earlier apply. The fields are the query string and the id of the apply.
     Applied(String, String),
     /// The query string.
     Resources(String),

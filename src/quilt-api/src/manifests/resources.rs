@@ -78,7 +78,7 @@ fn include_secrets(query: &Query) -> Result<bool, Problem> {
     })
 }
 
-/// Checks that a request for Secrets has at least the role `edit`.
+/// If a request asks for Secrets, checks that its credential has at least the role `edit`.
 fn check_secret_access(tenant: &Tenant, with_secrets: bool) -> Result<(), Problem> {
     if with_secrets { tenant.must_have(Role::Edit) } else { Ok(()) }
 }

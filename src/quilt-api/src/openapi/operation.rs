@@ -198,7 +198,7 @@ const fn operation(method: &'static str, id: &'static str, summary: &'static str
     }
 }
 
-/// A GET whose response has the type `T`. For the other methods, `T` is the type of the request.
+/// A GET whose response has the type `T`. In `post`, `put` and `patch`, `T` is the type of the request instead.
 pub(super) const fn get<T: JsonSchema>(id: &'static str, summary: &'static str) -> Operation {
     operation("GET", id, summary).answers::<T>(200).needs(Role::View)
 }

@@ -81,7 +81,8 @@ impl Credential {
     }
 }
 
-/// The routes of agents that require a node token.
+/// The routes that the *agent* of a node, the program that runs its Pods, calls with its *node token*. The agent gets
+/// that token when it registers the node with a *join token*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AgentVerb<'a> {
     Heartbeat,
@@ -165,7 +166,8 @@ impl<'a> Route<'a> {
         }
     }
 
-    /// Returns the id of the cluster in the path, unless the route is about a deleted cluster.
+    /// Returns the id of the cluster in the path. `None` if the path has none, and for `UndeleteCluster`, whose cluster
+    /// is deleted.
     pub(crate) const fn cluster(&self) -> Option<&'a str> {
         match self {
             Self::Health

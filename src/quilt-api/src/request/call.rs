@@ -89,8 +89,8 @@ impl OwnedCall {
 }
 
 impl Call<'_> {
-    /// Whether a feature, which all replicas must support before it is used, is active. Waits a moment if it is not
-    /// active yet.
+    /// Whether a feature is active. A feature becomes active only once all replicas support it. Waits a moment if it is
+    /// not active yet.
     pub(crate) async fn has_feature(&self, feature: Feature) -> bool {
         self.api.store.has_feature(feature).await
     }
@@ -329,7 +329,8 @@ fn dropped_is_unauthorized(error: quilt_raft::ReadError) -> Problem {
 pub(crate) struct Tenant {
     pub(crate) id: String,
     principal: Principal,
-    /// The limit on the lifetime of credentials that this request creates, if its own credential is short-lived.
+    /// Set if the request's own credential is short-lived. It limits the lifetime of credentials that the request
+    /// creates.
     pub(crate) bound: Option<Arc<Bound>>,
     /// Compares for the transaction: credential, tenant, and the cluster if the path names one.
     pub(crate) compares: Vec<Compare>,

@@ -67,8 +67,8 @@ impl Kernel {
         }
     }
 
-    /// Empties the sets that the agent keeps refreshing, as the kernel does when the agent is down and their elements
-    /// expire.
+    /// Empties the sets that the node's agent (the program that writes the rules) keeps refreshing, as the kernel does
+    /// when the agent is down and their elements expire.
     pub(super) fn expire(&mut self) {
         for name in ["serving", "running"] {
             self.sets.get_mut(name).expect(name).clear();

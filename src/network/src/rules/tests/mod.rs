@@ -93,7 +93,8 @@ enum Change {
     Service(usize, Option<Service>),
     Policy(usize, Option<PodPolicy>),
     Pod(usize, Option<Vec<HostPort>>),
-    /// Adds or removes one of two nodes that have the same address: which of them, and whether it exists.
+    /// Adds or removes one of two other nodes, which have the same address. The first field selects the node, and the
+    /// second says whether it exists afterwards.
     Node(bool, bool),
 }
 

@@ -34,7 +34,11 @@ impl Model<'_> {
         address.is_loopback() || [self.layout.node.address, self.layout.bridge_address()].contains(&address)
     }
 
-    /// Finds the endpoints for a packet. `None` if its destination belongs to no Service, host port or agent.
+    /// Finds the endpoints for a packet. `None` if its destination is not translated.
+    ///
+    /// Services and host ports are translated, and so are the addresses of DNS and of the Kubernetes API, which the
+    /// node's agent serves. The API port of this host is never translated, nor is a packet from this host to another
+    /// node.
     fn choose(&self, packet: Packet) -> Option<Choice> {
         let layout = self.layout;
         let address = *packet.to.ip();

@@ -4,6 +4,9 @@
 //! A *poll* is a request in which a node's agent waits for a change of the network. The answer is a JSON *document*
 //! with the whole state, or with a *delta*: the changes since the state whose entity tag the agent has sent. While
 //! polls wait, one of them watches the store and keeps the index up to date.
+//!
+//! A *journal* is a map that has a digest of its content and remembers its recent changes. The entity tag consists of
+//! the digests of three journals: the nodes, the Services, and the policies of the polling node's Pods.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -32,8 +35,10 @@ use crate::response::reply::is_known;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// The kinds in the index, in the order in which they are read to build it. A Service is rendered again for each of its
-/// EndpointSlices that is added after it, so the slices come first.
+/// The kinds in the index, in the order in which they are read to build it.
+///
+/// A Service is rendered again for each of its EndpointSlices that is added after it, so the EndpointSlices come before
+/// the Services.
 const KINDS: [ResourceKind; 6] = [NODES, ENDPOINT_SLICES, SERVICES, NAMESPACES, PODS, NETWORK_POLICIES];
 
 #[derive(Debug, Default)]

@@ -76,8 +76,8 @@ impl Policies {
 
         let pods = &mut self.namespaces.entry(namespace.to_owned()).or_default().pods;
         if let Some(new) = &mut new {
-            // Pods of one owner are neighbours by name and mostly have equal labels and ports, so they can share that
-            // memory.
+            // The Pods of one controller, such as a ReplicaSet, are neighbours by name. They mostly have equal labels
+            // and ports, so they can share the memory for those.
             let before = pods.range::<str, _>((Bound::Unbounded, Bound::Included(name))).next_back();
             let after = pods.range::<str, _>((Bound::Excluded(name), Bound::Unbounded)).next();
             for (_, neighbour) in before.into_iter().chain(after) {

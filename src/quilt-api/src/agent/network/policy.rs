@@ -1,6 +1,6 @@
 //! [`Policy`]: parses a Kubernetes NetworkPolicy, and *resolves* its rules into ranges of addresses and ports.
 //!
-//! Earlier releases have stored policies without validating them. A part that is invalid allows nothing.
+//! Earlier quiltd releases have stored policies without validating them. A part that is invalid allows nothing.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -92,8 +92,8 @@ impl Pod {
         share(&mut self.ports, &other.ports);
     }
 
-    /// Returns a stand-in for the usual CoreDNS Pod at this address. The agents answer DNS queries themselves, but
-    /// policies select that Pod.
+    /// Returns a stand-in for the usual CoreDNS Pod at this address. No such Pod is needed, because each node's agent
+    /// answers DNS queries itself, but policies that allow DNS select that Pod.
     pub(super) fn dns(address: Option<Ipv4Addr>) -> Self {
         let ports = [("dns", Protocol::Udp), ("dns-tcp", Protocol::Tcp)];
         Self {

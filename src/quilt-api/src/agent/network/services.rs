@@ -15,7 +15,8 @@ use super::ports::{NamedPort, port, protocol};
 
 /// The annotation that `spec.loadBalancerSourceRanges` has replaced.
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-/// A Service with one of these labels is left to another proxy, so nodes create no forwarding rules for it.
+/// A Service with one of these labels is left to another proxy, so nodes get it without its ports and create no
+/// forwarding rules for it. A headless Service (`clusterIP: None`) keeps its ports.
 const OTHER_PROXY_LABELS: [&str; 2] = ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
 /// A source range that no client is in.
 const NO_CLIENT: &str = "0.0.0.0/32";
@@ -117,7 +118,7 @@ fn limit_external_ips(name: &str, mut service: Service) -> Service {
     service
 }
 
-/// Returns the distinct endpoints of all slices, each with its port for every port of the Service.
+/// Returns the distinct endpoints of all EndpointSlices of a Service, each with its port for every port of the Service.
 fn endpoints<'a>(service: &Service, slices: impl Iterator<Item = &'a Slice>) -> Vec<Endpoint> {
     let with_ports = slices.filter(|slice| !slice.endpoints.is_empty()).flat_map(|slice| {
         let numbers: HashMap<_, _> =
@@ -216,8 +217,10 @@ fn read_service(service: &Value) -> Service {
 }
 
 /// Whether an address of a load balancer serves all `ports` of the Service. If the address's `entry` in the Service's
-/// status lists ports, the address serves only those. The reason is that it may be the address of a node. On that node,
-/// a port that was just added to the Service may be in use for something else.
+/// status lists ports, the address serves only those.
+///
+/// The address may belong to a node, where a port that was just added to the Service may be in use for something else.
+/// So nodes get no rule for the address until the entry lists every port.
 fn is_granted(entry: &Value, ports: &[ServicePort]) -> bool {
     let listed: HashSet<_> =
         field::items(entry, &["ports"]).iter().map(|it| (port(it, "port"), protocol(it))).collect();
@@ -225,7 +228,8 @@ fn is_granted(entry: &Value, ports: &[ServicePort]) -> bool {
     listed.is_empty() || ports.iter().all(is_listed)
 }
 
-/// Returns the routable addresses, sorted and without duplicates.
+/// Returns the IPv4 addresses to which traffic may be sent, sorted and without duplicates. Special addresses, such as
+/// loopback and link-local ones, are left out.
 fn routable_addresses<'a>(values: impl Iterator<Item = &'a Value>) -> Vec<Ipv4Addr> {
     let mut addresses: Vec<Ipv4Addr> = values.filter_map(|value| routable(value.as_str()?)).collect();
     addresses.sort_unstable();

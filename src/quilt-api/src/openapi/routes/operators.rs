@@ -1,4 +1,7 @@
-//! The table of routes for operators: tenants, their credentials and budgets, and settings of clusters.
+//! The table of routes for *operators*, the people who administer the control plane.
+//!
+//! The routes manage tenants (the owners of clusters), their credentials and budgets (limits on what they may store),
+//! and settings of clusters.
 
 use quilt_api_types::clusters::{Cluster, ClusterTimeouts, Undelete};
 use quilt_api_types::keys::{CreatedKey, Keys, NewKey, TokenKey, TokenKeys};

@@ -1,5 +1,5 @@
-//! The table of routes for backups of PersistentVolumeClaims: for tenants, for operators, and for the nodes that run
-//! restic.
+//! The table of routes for backups of PersistentVolumeClaims: for tenants (the owners of clusters), for operators of
+//! the control plane, and for the nodes that run restic.
 
 use quilt_api_types::volume_backups::{
     BackupPassword, BackupTasks, ChangedBackups, DirectoryReport, DirectoryVerdict, EraseBackups, TaskReport,

@@ -1,4 +1,5 @@
-//! The table of routes for workloads, and for the placements of their replicas.
+//! The table of routes for workloads and their placements. A *workload* is a set of identical Pods, and a *placement*
+//! is one of its replicas, as the Quilt API shows it.
 
 use quilt_api_types::workloads::{Moves, NewWorkload, Placements, Workload, Workloads};
 use quilt_kube_api::http::problem::Code;

@@ -280,7 +280,8 @@ fn egress(rule: &Value) -> Option<Vec<PolicyRule>> {
     policies.for_node("n", POD_CIDR, SERVICE_CIDR).remove("u").expect("it is listed").egress
 }
 
-/// The usual rules that allow DNS in Kubernetes work here too, although the agent answers DNS queries, and not a Pod.
+/// The usual rules that allow DNS in Kubernetes work here too, although DNS queries are answered by each node's agent,
+/// and not by a Pod.
 #[test]
 fn rules_for_the_usual_dns_pods_allow_the_dns_address() {
     let system = json!({"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}});
@@ -331,7 +332,7 @@ fn the_rules_of_a_node_are_limited() {
     }
 }
 
-/// Earlier releases did not validate NetworkPolicies, so invalid rules may be stored.
+/// Earlier quiltd releases did not validate NetworkPolicies, so invalid rules may be stored.
 #[test]
 fn invalid_rules_allow_nothing() {
     for rule in [
