@@ -10,7 +10,8 @@ use quilt_host::options::Servers;
 use tikv_jemalloc_ctl::thread::{ThreadLocal, allocatedp, deallocatedp};
 use tikv_jemalloc_ctl::{Access, AsName, epoch, stats};
 
-/// jemalloc serves all memory, including that of C and C++ libraries (decision 33). Its options are in `allocator.c`.
+/// jemalloc serves all memory, including that of C and C++ libraries (`docs/decisions/0033-allocator.md`). Its options
+/// are in `allocator.c`.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -1,5 +1,5 @@
 //! Passes the scheduler's writes for one Pod through admission webhooks and policies. They see the same requests that
-//! upstream's scheduler would make.
+//! Kubernetes' scheduler would make.
 
 use std::sync::Arc;
 
@@ -29,8 +29,8 @@ const SETTINGS: Settings = Settings {
     rules: Rules::LEVEL_1,
 };
 
-/// The state of one attempt to schedule a Pod. It is kept while the Pod is decided again after each answer of a
-/// webhook.
+/// The state of one attempt to schedule a Pod. When a webhook has answered, the scheduler chooses the Pod's node again,
+/// and keeps this state.
 pub(crate) struct SchedulingAttempt {
     pub(crate) reviews: Reviews,
     /// The timestamp for the Pod's conditions. It stays the same during the attempt, because a new timestamp would
@@ -88,7 +88,8 @@ impl SchedulingAttempt {
         self.find_action(Operation::Update, key, "status").is_some()
     }
 
-    /// Returns the Binding with its mutations, or null if no webhook or policy reviews it.
+    /// Passes the Binding of `pod` to `node` through admission. Returns the Binding as admission has changed it, or
+    /// null if no webhook or policy reviews it.
     pub(crate) fn admit_binding(&self, pod: &Pod, node: &str, read: ReadRecord<'_>) -> Result<Value, WriteBlocked> {
         let key = &pod.summary.meta.key;
         let Some(action) = self.find_action(Operation::Create, key, "binding") else { return Ok(Value::Null) };

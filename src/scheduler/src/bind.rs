@@ -1,6 +1,8 @@
 //! Builds the transaction that binds Pods to their nodes. Its preconditions (*compares*) are the versions of the
 //! objects that the decisions were made on.
 //!
+//! The *snapshot* is the scheduler's in-memory copy of the cluster's objects.
+//!
 //! A Pod of a Quilt Workload may replace another Pod. The same transaction then deletes the replaced Pod, and names the
 //! new Pod in the Workload's *slot*, which is the entry of its status for one replica.
 
@@ -40,7 +42,8 @@ pub struct Binding {
     pub gpus: Vec<String>,
     /// The replica index that the Pod gets among its owner's Pods, if it has no index yet.
     pub index: Option<u32>,
-    /// The metadata that admission has given the Binding, or null. The Pod gets its labels and annotations.
+    /// The metadata that admission has given the Kubernetes Binding object, or null. The Pod gets the labels and
+    /// annotations in it, except those with Quilt's own `PREFIX`.
     pub metadata: Value,
 }
 
@@ -122,7 +125,8 @@ impl Batch {
         true
     }
 
-    /// Deletes the replaced Pod, and names the new Pod in its Workload's slot.
+    /// Deletes the Pod with the uid `replaced`, and names the new Pod in its Workload's slot. `placement` is the id of
+    /// that slot, which the new Pod has in an annotation.
     fn replace_pod(
         &mut self,
         binding: &Binding,

@@ -25,8 +25,8 @@ pub enum Decision {
 pub struct Refusal {
     /// The reason of each node, oldest node first.
     pub nodes: Vec<Rejection>,
-    /// Why the Pod cannot use one of its PersistentVolumeClaims. Every node that passes the filters before the volume
-    /// filter is refused with this reason.
+    /// Why the Pod cannot use one of its PersistentVolumeClaims. The volume filter refuses every node with this reason,
+    /// unless an earlier filter has refused the node.
     pub claim_problem: Option<String>,
 }
 

@@ -1,5 +1,8 @@
 //! [`Indexes`] records which replica indexes the Pods of one owner have, so that the lowest free index is found without
-//! reading all those Pods. It stores runs of consecutive indexes as intervals.
+//! reading all those Pods.
+//!
+//! A *replica index* numbers a Pod among the Pods of its owner, such as a ReplicaSet. Runs of consecutive indexes are
+//! stored as intervals.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! `quilt-scheduler`: finds nodes for Pods. It runs on the Raft leader, and reads the leader's applied state.
 //!
-//! `decide` is pure: `(snapshot, pod) → decision with reasons`. The runtime owns queue, leadership and writes. This
-//! crate must not know HTTP, the API, the controllers or the storage.
+//! `decide` is pure: `(snapshot, pod) → decision with reasons`. The module `runtime` has the queue of pending Pods,
+//! follows the leadership, and makes the writes. This crate must not know HTTP, the API, the controllers or the
+//! storage.
 //!
 //! Read `pod`, `node` and `snapshot` first (the scheduler's view of a cluster), then `decide`, which runs `filter` and
 //! `score` through `search`. `preempt` makes room for a Pod that fits nowhere, `bind` builds the writes, and `runtime`

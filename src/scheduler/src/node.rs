@@ -16,7 +16,7 @@ const AGENT_PODS: i64 = 110;
 
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// The summary of the stored object. The controllers share it.
+    /// The fields of the stored Node that are parsed once for both the scheduler and the controllers.
     pub summary: Arc<Summary<NodeFacts>>,
     pub key: Key,
     pub revision: Revision,
@@ -30,8 +30,9 @@ pub struct Node {
     /// Whether the condition `Ready` is true.
     pub ready: bool,
     pub allocatable: Resources,
-    /// Whether resources that the node does not report are unlimited instead of absent. That holds for nodes of
-    /// quiltd's agent, which may report none.
+    /// Whether CPU, memory and ephemeral storage are unlimited if the node does not report them. That holds for nodes
+    /// of quiltd's agent, which may report no resources. Other unreported resources are absent, except for
+    /// `AGENT_PODS`.
     pub unreported_is_unlimited: bool,
     /// The ids of the node's GPUs.
     pub gpus: Vec<String>,

@@ -18,7 +18,7 @@ use crate::score::{balanced_allocation, least_allocated};
 use crate::snapshot::NodeLedger;
 use quilt_values::labels::Labels;
 
-/// The number of groups above which a decision does not examine all of them.
+/// With more node groups than this, a decision does not examine all groups, so the group to start with varies.
 const MANY_GROUPS: usize = 16;
 
 #[derive(Clone, Debug, Default)]
@@ -43,7 +43,7 @@ pub struct NodeGroup {
     /// Whether the nodes are cordoned or not ready.
     pub(crate) closed: bool,
     pub(crate) taints: Vec<Taint>,
-    /// The binary logarithm of the nodes' CPU.
+    /// The binary logarithm of the nodes' allocatable CPU, rounded down.
     size: u32,
 }
 
@@ -79,7 +79,8 @@ impl LabelFilter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct NodeRank {
     group: NodeGroup,
-    /// The node's usage, from 0 for an empty node to 200.
+    /// The node's usage: 0 for an empty node, and higher the more, and the more unevenly, its CPU and memory are
+    /// requested.
     used: i64,
     placements: u32,
     created: Revision,
@@ -151,8 +152,8 @@ impl Order {
     }
 
     /// Returns node names round-robin from the groups, the least used node of each group first. If there are many
-    /// groups, a decision does not reach all of them, so `seed` chooses the group to start with. Most nodes without the
-    /// labels of `selector` are left out.
+    /// groups, a decision does not reach all of them, so `seed` chooses the group to start with. `turn` says when each
+    /// group is visited. Most nodes without the labels of `selector` are left out.
     pub(crate) fn in_turns(
         &self,
         turn: impl Fn(&NodeGroup) -> GroupVisit,

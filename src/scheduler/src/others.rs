@@ -1,5 +1,7 @@
-//! [`OtherObjects`] gathers the requirements that other objects place on the node of one Pod: the Pod's required affinity,
-//! anti-affinity and spread constraints, the anti-affinity of other Pods against it, and the location of its volumes.
+//! [`OtherObjects`] gathers the requirements that other objects place on the node of one Pod.
+//!
+//! These are the Pod's required affinity, anti-affinity and spread constraints, the anti-affinity of other Pods against
+//! the Pod, and the location of its volumes.
 //!
 //! A *domain* is the set of nodes with the same value of a topology label, such as a zone. A *nominee* is a pending Pod
 //! for which other Pods were evicted from a node.
@@ -17,7 +19,8 @@ use crate::volumes::VolumeDemands;
 pub struct OtherObjects<'a> {
     /// For each term of the Pod's required affinity, the matching Pods.
     affinity: Vec<DomainCounts<'a>>,
-    /// Whether no Pod matches the affinity except the Pod itself, which may then go anywhere.
+    /// Whether no Pod matches the affinity except the Pod itself. The affinity then permits every node that has the
+    /// topology labels.
     is_first: bool,
     /// For each term of the Pod's required anti-affinity, the matching Pods.
     anti_affinity: Vec<DomainCounts<'a>>,

@@ -20,7 +20,7 @@ use crate::rules::{Hashed, RawAffinity, RawConstraint, Rules, RulesReader};
 
 #[derive(Clone, Debug)]
 pub struct Pod {
-    /// The summary of the stored object. The controllers and the API's indexes share it.
+    /// The fields of the stored Pod that are parsed once for the scheduler, the controllers and the API's indexes.
     pub summary: Arc<Summary<PodFacts>>,
     pub template: Arc<Template>,
     pub key: Key,

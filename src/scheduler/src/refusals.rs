@@ -49,9 +49,10 @@ struct Demand {
     pod: Pod,
     /// Whether other Pods affect these Pods only through the resources that they use on a node.
     is_independent: bool,
-    /// The sequence number of the snapshot's last change that `reasons` reflects.
+    /// The sequence number of the last change that `reasons` reflects. The changes are those of the *snapshot*, the
+    /// scheduler's in-memory copy of the cluster.
     seen: u64,
-    /// How many nodes had been removed by then.
+    /// How many nodes had been removed from the snapshot up to that change.
     removed: u64,
     /// The reason of each refusing node, keyed by the node's name.
     reasons: HashMap<Arc<str>, Arc<str>>,
@@ -67,8 +68,9 @@ impl Refusals {
     /// # Errors
     /// Why no node takes the Pod, in one sentence.
     pub(crate) fn decide(&mut self, snapshot: &Snapshot, pod: &Pod) -> Result<(String, Vec<String>), String> {
-        // Three kinds of Pod are not cached. A Pod that replaces another may use that Pod's resources. A nominated Pod
-        // has room reserved for it. The claim of an ephemeral volume is valid only for one Pod's uid.
+        // Three kinds of Pod are not cached. A Pod that replaces another may use that Pod's resources. A Pod with a
+        // `nominatedNodeName` has room reserved for it. The claim of an ephemeral volume is valid only for one Pod's
+        // uid.
         let is_cacheable = pod.replaces.is_none() && pod.nominated.is_none() && pod.ephemeral_claims == 0;
         let check_independence = || OtherObjects::for_pod(snapshot, pod, &[]).make_no_difference();
         let is_independent = is_cacheable && !self.demands.is_empty() && check_independence();

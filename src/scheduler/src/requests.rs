@@ -31,9 +31,12 @@ impl RawContainer {
 }
 
 impl Requests<'_> {
-    /// What all containers request together: the sum of those that run at the same time, or the largest init container if
-    /// that is more. Sidecars, which are init containers that keep running, count as both. What is requested for the Pod
-    /// as a whole replaces that.
+    /// Returns what the Pod requests: the sum of the containers that run at the same time, or the largest init
+    /// container if that is more.
+    ///
+    /// Sidecars, which are init containers that keep running, are added both to the main containers and to each later
+    /// init container. A Pod-level request replaces the containers' total for its resource. The Pod's overhead is added
+    /// last.
     pub(crate) fn total(&self) -> Resources {
         self.sum(|container| container.resources.as_ref().map(RawResources::requested).unwrap_or_default())
     }
@@ -179,7 +182,8 @@ mod tests {
     }
 
     proptest! {
-        /// The scheduler reserves what quotas charge for a Pod with its defaults.
+        /// The scheduler reserves the same amounts that a ResourceQuota charges for the Pod once its defaults are
+        /// filled in.
         #[test]
         fn requests_are_those_of_the_object_model(
             main in containers(), init in containers(), own in resources(), overhead in amounts(),

@@ -358,8 +358,8 @@ fn refused_by_name(answer: &super::Answer, field: &str, what: &str) {
     assert!(answer.body["error"].as_str().is_some_and(|error| error.contains(field)), "{what}: {}", answer.body);
 }
 
-/// Every route refuses missing credentials, wrong ones, and those of other kinds, whatever the body. The refusal of an
-/// unsupported method lists the supported methods.
+/// Every route refuses missing credentials, wrong ones, and valid ones of another kind than it requires, whatever the
+/// body. The refusal of an unsupported method lists the supported methods.
 #[tokio::test]
 async fn invalid_credentials_are_refused() {
     let world = World::start().await;

@@ -22,7 +22,7 @@ async fn the_refusal_names_the_control_plane_that_has_accepted_the_node() {
             "cluster_id": cluster, "node_id": node.id, "token_sha256": Digest::from_plain(&node.token).as_str(),
         });
         for (method, route) in [("GET", "allocation"), ("GET", "revisions"), ("POST", "heartbeat")] {
-            // The status must stay 401, because agents of release 0.4.0 look only at the status.
+            // The status must stay 401, because agents of quiltd 0.4.0 look only at the status.
             let refused = plane.other().agent(&node, method, route, Value::Null).await.expect(401);
             assert_eq!(refused["details"]["received"], expected, "{name} {route}");
         }

@@ -48,7 +48,7 @@ fn allocation() -> Value {
         "dns_port": "int", "egress_limit_mbit": "int", "allocated_at": "int"})
 }
 
-/// A spec with every field, including empty values and unknown fields.
+/// A workload's spec with every field, including empty values and unknown fields.
 fn full_spec() -> Value {
     json!({"name": "web", "replicas": 1, "command": ["/bin/web", ""], "image": "", "environment": {"EMPTY": ""},
         "labels": {}, "memory_limit_mb": 64, "cpu_limit_percent": 12.5, "strict": false, "gpu_count": 0, "gpu_ids": [],
@@ -68,7 +68,7 @@ fn placement() -> Value {
         "created_at": "int", "updated_at": "int"})
 }
 
-/// Routes for operators, and clusters of tenants.
+/// Tests the routes for operators, and the routes by which a tenant manages its clusters.
 #[tokio::test]
 async fn tenants_and_clusters() {
     let plane = Plane::start().await;
@@ -147,7 +147,8 @@ async fn tenants_and_clusters() {
     assert_eq!(plane.tenant("DELETE", &path, Value::Null).await.expect(200), success);
 }
 
-/// Routes for nodes, agents, workloads and placements.
+/// Tests the routes for nodes, agents, workloads and placements. A *placement* is the Quilt API's view of one Pod of a
+/// workload.
 #[tokio::test]
 async fn nodes_and_workloads() {
     let plane = Plane::start().await;

@@ -117,8 +117,8 @@ async fn a_kept_cluster_is_gone_like_a_dropped_one() {
         let ends = async {
             tokio::join!(watch.into_body().collect(), plane.send("GET", &path, &known, ""), delete(plane, id, query))
         };
-        // This timeout is shorter than the time after which the watch and the long poll would notice the deletion
-        // without being woken.
+        // This timeout is shorter than the time after which the watch and the agent's long poll would notice the
+        // deletion without being woken.
         let (events, _, deleted) = tokio::time::timeout(Duration::from_secs(28), ends).await.expect("all have ended");
         assert_eq!(deleted.expect(200), json!({"success": true}));
         assert_eq!(events.expect("a body").to_bytes(), "");
@@ -256,7 +256,7 @@ async fn creating_and_deleting_in_a_loop_keeps_a_bounded_amount() {
     delete(plane, &last, "").await.expect(200);
     assert_eq!(list_deleted(plane).await, ["last", "prod"]);
 
-    // On a full disk the largest kept cluster is dropped first.
+    // `shrink_kept` frees space when the disk is full. It drops the largest kept cluster first.
     shrink_kept(api, bytes * 3 / 2).await.expect("shrunk");
     sweep(plane).await;
     assert_eq!(list_deleted(plane).await, ["prod"]);

@@ -43,8 +43,8 @@ async fn start() -> (Plane, Joined) {
     (plane, node)
 }
 
-/// Stores the claim `name` and its volume `pvc-NAME` on the node `n1`. `annotations` are those of the claim and of the
-/// volume.
+/// Stores the claim `name` and its volume `pvc-NAME` on the node `n1`. `annotations` has the annotations of the claim,
+/// and then those of the volume.
 async fn bind(plane: &Plane, node: &Joined, name: &str, annotations: [Value; 2]) {
     let [of_claim, of_volume] = annotations;
     let volume = format!("pvc-{name}");

@@ -195,8 +195,8 @@ async fn heartbeats_do_not_wait_for_lists_to_be_built() {
 }
 
 /// The status of a Pod's owner, such as a Deployment, changes with each of its Pods on any node. Such a change costs a
-/// poll one read of the owner, however many Pods the node has. Each change of an owner that affects the agent's list of
-/// placements is still seen.
+/// poll one read of the owner, however many Pods the node has. The next poll still sees each change of an owner that
+/// affects the agent's list of placements.
 #[tokio::test]
 async fn the_status_of_an_owner_builds_no_list() {
     let plane = Plane::start().await;
@@ -274,8 +274,8 @@ async fn owners_are_read_once() {
     assert_eq!(eleven - one, 11, "ten Pods and their Workload");
 }
 
-/// A heartbeat that repeats the previous heartbeat reads no object, until something that it depends on has changed. A
-/// revoked token is refused at once, whatever the body is.
+/// A heartbeat that repeats the previous heartbeat, apart from the resource usage, reads no object until a stored
+/// record that it depends on, such as the Node, changes. A revoked token is refused at once, whatever the body is.
 #[tokio::test]
 async fn repeated_heartbeats_read_no_object() {
     let plane = Plane::start().await;

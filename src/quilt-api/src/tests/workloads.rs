@@ -120,7 +120,7 @@ async fn an_unschedulable_workload_does_not_wait() {
     let create = Box::pin(plane.workload(&id, spec("web", 2), None));
     let made = tokio::time::timeout(Duration::from_secs(60), create).await.expect("a response before the timeout");
 
-    // This is the condition that ends the response's wait.
+    // `is_scheduled` is the condition for which the request has waited.
     let key = WORKLOADS.key(&id, "default", "web").expect("a key");
     assert!(is_scheduled(&plane.view().await, &id, &key, 1, &mut BTreeSet::new()).expect("read"));
     assert_eq!(
@@ -232,9 +232,9 @@ async fn deployments_are_shown_as_workloads() {
     assert_eq!(plane.tenant("GET", &path, Value::Null).await.expect(200), json!({"workloads": []}));
 }
 
-/// If an agent has registered with `pod_agent`, its deleted Pods stay in its list as terminating until it reports that
-/// they have stopped. For any other agent, deleted Pods disappear from the list at once, and the agent's poll removes
-/// them from the store.
+/// If an agent has set the field `pod_agent` in its registration, its deleted Pods stay in its list as terminating
+/// until it reports that they have stopped. For any other agent, deleted Pods disappear from the list at once, and the
+/// agent's poll removes them from the store.
 #[tokio::test]
 async fn deleted_pods_are_removed_through_their_agent() {
     let plane = Plane::start().await;

@@ -34,7 +34,8 @@ use crate::tenancy::deletion::record_key;
 
 /// A smaller file counts as this much, so that the budget also limits the number of files.
 const FILE_BYTES_MIN: i64 = 4 << 10;
-/// The maximum size of a lock. A real one has about 200 bytes. With this limit, each counts as [`FILE_BYTES_MIN`].
+/// The maximum size of a lock. A real lock has about 200 bytes. With this limit, each lock counts as
+/// [`FILE_BYTES_MIN`].
 pub(super) const LOCK_BYTES_MAX: usize = 4 << 10;
 /// The maximum number of locks of each tenant that a replica remembers.
 const LOCKS_MAX: usize = 256;
@@ -50,11 +51,11 @@ const RESERVE_BYTES_MIN: i64 = 2 << 20;
 #[serde(default)]
 pub(super) struct Account {
     bytes: i64,
-    /// The sum of all files that were ever added.
+    /// The total size of all files that were ever charged. Nothing lowers it.
     added_bytes: i64,
-    /// The size of the account when a file first took it beyond the budget, or the lowest size since. The reserve is
-    /// counted from this size and not from the budget. Otherwise a tenant whose budget was lowered far below the size
-    /// of its backups would have no reserve left, and could not prune.
+    /// The size of the account when a file first took it beyond the budget, or the lowest size since, but at least the
+    /// budget. The reserve is counted from this size and not from the budget. Otherwise a tenant whose budget was
+    /// lowered far below the size of its backups would have no reserve left, and could not prune.
     baseline: Option<i64>,
     /// When the bucket was last measured, in Unix milliseconds.
     pub(super) measured_at_ms: Option<u64>,
@@ -64,7 +65,8 @@ pub(super) struct Account {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Backup,
-    /// restic writes locks and indexes before it deletes anything.
+    /// The file is needed to prune old backups, and may use the reserve. restic writes locks and indexes before it
+    /// deletes anything.
     Pruning,
 }
 
@@ -104,7 +106,7 @@ impl Account {
         Ok(WritePlan::Commit(change))
     }
 
-    /// Returns the account with `bytes` more, if they fit.
+    /// Returns the account with `bytes` more, if they fit into the budget `allowed` or, for pruning, into the reserve.
     fn add(self, bytes: i64, purpose: Purpose, allowed: i64) -> Option<Self> {
         let grown = Self { bytes: self.bytes + bytes, added_bytes: self.added_bytes + bytes, baseline: None, ..self };
         if grown.bytes <= allowed {
@@ -132,7 +134,8 @@ pub(super) fn check_tenant_is_active(view: &View, tenant: &str) -> Result<(), Pr
 }
 
 impl NewFile<'_> {
-    /// Returns the account with this file and with `unrecorded` bytes of other files, or refuses the file.
+    /// Returns the account with this file added, or refuses the file. `unrecorded` is the size of other files that this
+    /// replica has charged but not yet added to the stored account; it is added too.
     pub(super) fn admit(&self, view: &View, unrecorded: i64) -> Result<Account, Problem> {
         let tenant = self.tenant;
         check_tenant_is_active(view, tenant)?;
@@ -285,7 +288,7 @@ pub(super) async fn measure(
 }
 
 /// Gives a tenant an unlimited budget if it has the default budget, and its backups from before budgets existed take
-/// more than half of that.
+/// more than half of that budget. `bytes` is the size of those backups.
 fn exempt_earlier_backups(view: &View, tenant: &str, bytes: i64, change: &mut Change<()>) -> Result<(), Problem> {
     let (mut policy, unchanged) = policies::read(view, tenant)?;
     let is_tight = policy.budget_of(tenant).backup_bytes.is_some_and(|allowed| allowed >= 0 && bytes > allowed / 2);

@@ -2,8 +2,8 @@
 //! PersistentVolumeClaim has a restic *repository* in an S3 bucket. The catalog is stored there too, so it survives the
 //! loss of the replicated state, and is copied along with the repositories.
 //!
-//! An [`Entry`] is encoded in the path of an empty file, so one listing of a directory describes all backups of a
-//! claim.
+//! Each backup has an [`Entry`] in the catalog. The entry is encoded in the path of a file whose content means nothing,
+//! so one listing of a directory describes all backups of a claim.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +15,23 @@ use quilt_shares::allowance;
 use super::layout::CATALOG;
 use super::store::{BackupStore, read_text};
 
-/// What a replica has recorded when it stored a snapshot.
+/// The facts about a backup that a replica records when it stores the backup's snapshot file for a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) taken_at_ms: u64,
+    /// The epoch of the control plane that stored the backup: a number that changes each time a control plane is
+    /// restored from a backup of its state.
     pub(super) epoch: u64,
     pub(super) bytes: Option<u64>,
+    /// Whether the backup shows the volume at one moment, as the node has reported it. For example, files may have
+    /// changed while they were read.
     pub(super) consistency: Consistency,
     pub(super) volume: String,
 }
 
 impl Entry {
-    /// Returns the directory that has the entry of a backup.
+    /// Returns the directory that has the entry of the backup `id`. `parent` is a repository, or one of the directories
+    /// to which its deleted files are moved.
     pub(super) fn locate_directory(parent: &str, id: &str) -> String {
         format!("{parent}/{CATALOG}/{id}")
     }
@@ -58,13 +63,14 @@ pub(super) struct Snapshot {
     pub(super) path: String,
     /// When the file was written, in Unix seconds. It changes whenever the file is copied.
     pub(super) written_at: u64,
-    /// The entry in the catalog. Release 0.4.0 wrote none.
+    /// The entry in the catalog. quiltd 0.4.0 wrote none.
     pub(super) entry: Option<Entry>,
 }
 
 pub(super) type Snapshots = BTreeMap<String, Snapshot>;
 
-/// Returns the backups below each of `parents`, by their ID.
+/// Returns the backups below each of `parents`, by their ID. A parent is a repository, or one of the directories to
+/// which its deleted files are moved.
 pub(super) async fn list_snapshots(store: &dyn BackupStore, parents: Vec<String>) -> Result<Snapshots, Problem> {
     let mut snapshots = Snapshots::new();
     for parent in parents {
@@ -89,8 +95,8 @@ pub(super) async fn list_snapshots(store: &dyn BackupStore, parents: Vec<String>
     Ok(snapshots)
 }
 
-/// Reads the result of the repository's last verification, which a node has stored there. A missing or invalid file
-/// gives the default, in which no backup is verified or damaged.
+/// Reads the result of the repository's last verification, in which a node has checked the backups for damage. A
+/// missing or invalid file gives the default, in which no backup is verified or damaged.
 pub(super) async fn read_check(store: &dyn BackupStore, repository: &str) -> Result<RepositoryCheck, Problem> {
     let text = read_text(store, format!("{repository}/{CHECK_FILE}")).await?;
     Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())

@@ -13,21 +13,22 @@ use quilt_values::well_known::AGENT_VERSION;
 use super::tasks::read_policy;
 use crate::response::refuse::clip;
 
-/// A backup is overdue after two periods of its schedule plus this time.
+/// A backup is overdue after two periods plus this time. The *period* is the interval at which a claim asks for
+/// backups.
 const SLACK_SECS: u64 = 30;
 /// After an outage of the control plane, nodes get at most this time to make the backups that they have missed.
 const CATCH_UP_SECS: u64 = 900;
 /// A backup whose time is further in the future than this is ignored. It was dated by a wrong clock, and would hide the
 /// absence of later backups.
 const CLOCK_ERROR_SECS: u64 = 300;
-/// The agents of these releases create the directory of a volume without recording that in the PersistentVolume.
+/// The agents of these quiltd releases create the directory of a volume without recording that in the PersistentVolume.
 const RELEASES_WITHOUT_MARKS: [&str; 3] = ["quilt-agent/0.1.", "quilt-agent/0.2.", "quilt-agent/0.3."];
 
 /// A claim with data that asks for scheduled backups, or whose backups are damaged.
 pub(super) struct WatchedClaim {
     pub(super) volume: Key,
     volume_uid: String,
-    /// The greatest age that its last good backup may have, if it has a schedule.
+    /// The greatest age that the claim's last good backup may have, if the claim has a backup schedule.
     age_limit: Option<u64>,
     pub(super) backed_up_at: Option<u64>,
     /// Since when the claim has asked for backups of this volume. If that is not known, it is the creation of the
@@ -36,7 +37,7 @@ pub(super) struct WatchedClaim {
     /// A claim whose schedule is new is not overdue before this time.
     excused_until: u64,
     has_failed_backup: bool,
-    /// Whether its last verification has failed.
+    /// Whether the claim's backups are known to be damaged, or their last daily verification and pruning has failed.
     pub(super) is_unverified: bool,
     /// The explanation for the operator, if the claim is at risk.
     pub(super) cause: String,
@@ -92,7 +93,7 @@ impl WatchedClaim {
         self.age_limit.is_some()
     }
 
-    /// Returns the time since which changes of its data are in no backup.
+    /// Returns the time since which changes of the claim's data are in no backup.
     pub(super) fn unprotected_since(&self) -> u64 {
         self.backed_up_at.unwrap_or(self.due_since)
     }
@@ -121,7 +122,8 @@ pub(super) fn read_bound_pair(view: &View, key: &Key) -> Result<Option<(StoredOb
     Ok(volume.map(|volume| (claim, volume)))
 }
 
-/// Whether a volume may have data. Only a directory that no Pod has used yet is known to have none.
+/// Whether a volume may have data. Only a volume whose directory its node has not created yet is known to have none.
+/// The node records the creation as the `mark` of the volume's location.
 fn has_data(view: &View, volume: &StoredObject, location: &Location) -> Result<bool, Problem> {
     let Location::Directory { node, mark: None, .. } = location else { return Ok(true) };
     if volume.annotation(SOURCE).is_some() {

@@ -1,10 +1,12 @@
-//! The paths of volume backups in the S3 bucket. Each PersistentVolumeClaim has a restic *repository* there. A
-//! `DIRECTORY` is `NAMESPACE` or `NAMESPACE_UID`. The *epoch* of a control plane changes with each restore. The
-//! *catalog* records the time, size and consistency of each backup.
+//! The paths of volume backups in the S3 bucket. Each PersistentVolumeClaim has a restic *repository* there.
+//!
+//! A `DIRECTORY` is `NAMESPACE` or `NAMESPACE_UID`. Its *owner* is the namespace whose backups it has. The *epoch* of a
+//! control plane is a number that changes each time the control plane is restored from a backup of its state. Control
+//! planes in several epochs may share the bucket. The *catalog* records the time, size and consistency of each backup.
 //!
 //! ```text
 //! CLUSTER/NAMESPACE/.owner                 lines `UID EPOCH`: the first namespace with this name that had backups
-//! CLUSTER/NAMESPACE/.owner.EPOCH           for a directory of release 0.4.0: the uid that this epoch takes as owner
+//! CLUSTER/NAMESPACE/.owner.EPOCH           for a directory of quiltd 0.4.0: the uid that this epoch takes as owner
 //! CLUSTER/NAMESPACE/CLAIM/FILE             a repository of that namespace
 //! CLUSTER/NAMESPACE_UID/CLAIM/FILE         a repository of a later namespace with the same name
 //! CLUSTER/DIRECTORY/CLAIM/trash/DAY/FILE   a file that a node has deleted, by the day since 1970

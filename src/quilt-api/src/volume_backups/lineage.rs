@@ -1,5 +1,6 @@
 //! [`Lineage`]: the epochs that the replicated state has been in. The *epoch* of a control plane is a number that
-//! changes with each restore. A restored state inherits the lineage of the state that was backed up.
+//! changes each time the control plane is restored from a backup of its state. A restored state inherits the lineage of
+//! the state that was backed up.
 //!
 //! Each volume backup in the S3 bucket records the epoch that made it. A backup with an epoch outside the lineage was
 //! made by a *copy*: another control plane that was restored from the same history, or a continuation of that history

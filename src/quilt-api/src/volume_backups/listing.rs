@@ -21,6 +21,8 @@ use crate::response::reply::Reply;
 
 const LISTS_AT_ONCE: usize = 8;
 
+/// Lists the backups. If the query parameter `into` has the ID of a cluster, each backup comes with a *grant*: a
+/// signature that lets that cluster restore the backup.
 pub(crate) async fn list(
     backups: &BackupState,
     call: &Call<'_>,
@@ -98,7 +100,7 @@ impl CatalogReader<'_> {
         let of_copies: HashSet<_> = self.lineage.find_backups_of_copies(&snapshots).into_iter().collect();
 
         // The time of a backup normally comes from its entry in the *catalog*, which replicas write into the bucket.
-        // Release 0.4.0 wrote no entries, so for its backups the time is read from restic's encrypted snapshot files
+        // quiltd 0.4.0 wrote no entries, so for its backups the time is read from restic's encrypted snapshot files
         // instead.
         let unlisted = snapshots.values().filter(|snapshot| snapshot.entry.is_none());
         let unlisted: Vec<_> = unlisted.map(|snapshot| snapshot.path.as_str()).collect();

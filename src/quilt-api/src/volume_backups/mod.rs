@@ -1,8 +1,8 @@
 //! Backups of the directories of PersistentVolumeClaims. Nodes run restic, and each claim has a restic *repository* of
 //! its own in the S3 bucket of the control plane. Only replicas reach that bucket, and nodes go through them.
 //!
-//! The *epoch* of a control plane changes with each restore. A restored control plane shares the bucket with its
-//! original, and both may be running.
+//! The *epoch* of a control plane is a number that changes each time the control plane is restored from a backup of its
+//! state. A restored control plane shares the bucket with its original, and both may be running.
 //!
 //! | file | job |
 //! | --- | --- |
@@ -14,7 +14,7 @@
 //! | `transfer` | streams files within limited memory |
 //! | `account` | counts files against the limit on the size of a tenant's backups |
 //! | `catalog` | records the time, size and consistency of each backup |
-//! | `snapshots` | decrypts restic's own files, for backups of release 0.4.0 |
+//! | `snapshots` | decrypts restic's own files, for backups of quiltd 0.4.0 |
 //! | `selection` | authorizes a user, and finds the repositories that a request names |
 //! | `listing` | the routes that list backups and show their password |
 //! | `removal` | the routes that undelete and erase backups |

@@ -1,8 +1,9 @@
 //! [`Note`]: small files in the S3 bucket of volume backups, by which control planes that share the bucket keep each
 //! other from deleting backups.
 //!
-//! A restored control plane has the tenants and the bucket of its original, in a new *epoch*, and both may run. A note
-//! can prevent a deletion, but its absence alone never permits one: a control plane of release 0.4.0 may use the
+//! A control plane that is restored from a backup has the tenants and the bucket of its original, and both may run. A
+//! number, the *epoch*, tells them apart. Each note is about one tenant, and contains the day on which it was written.
+//! A note can prevent a deletion, but its absence alone never permits one: a control plane of quiltd 0.4.0 may use the
 //! backups although it writes no notes.
 
 use futures::TryStreamExt;

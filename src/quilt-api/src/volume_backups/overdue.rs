@@ -26,7 +26,7 @@ const CHANGES_MAX: usize = 20_000;
 
 /// The state of the backups of the claims in all clusters of active tenants. Its times are Unix seconds.
 pub struct ClaimSurvey {
-    /// How long a round reads the claims of one cluster. The next round continues with those that are left.
+    /// How long a round reads the claims of one cluster. The next round continues with the claims that are left.
     time_per_cluster: Duration,
     /// The revision at which the clusters were listed.
     listed_at: Option<Revision>,
@@ -217,8 +217,8 @@ impl ClusterSurvey {
     }
 }
 
-/// Returns the keys of the objects of a kind that were written after a revision. `None` if the store's history of
-/// changes does not reach back that far, or has too many.
+/// Returns the keys of the objects of a kind that were written after the revision `after`. `None` if no revision is
+/// given, or if the store's history of changes does not reach back that far or has more than `CHANGES_MAX` of them.
 fn list_written_keys(
     view: &View,
     kind: &ResourceKind,

@@ -17,7 +17,7 @@ pub(super) struct Owners {
     path: String,
     /// The epoch of this control plane.
     epoch: u64,
-    /// A line `UID EPOCH` for each owner.
+    /// A line `UID EPOCH` for each confirmed owner: the uid of the namespace, and the epoch that has confirmed it.
     confirmed: String,
     presumed: Option<String>,
 }

@@ -17,7 +17,8 @@ const KEEP_WEEKLY: &str = "volumes.quilt.sh/backup-keep-weekly";
 /// The shortest interval between two scheduled backups. A backup starts restic at least once, which takes about a
 /// second.
 const EVERY_SECS_MIN: u64 = 10;
-/// The delay after a failed backup, and before the first backup of a new volume, which is empty at first.
+/// The longest delay after a failed backup, and before the first backup of a new volume, which is empty at first. It
+/// also replaces an invalid interval, and is the tolerance for a time in the future.
 const RETRY_SECS: u64 = 300;
 const MAINTENANCE_RETRY_SECS: u64 = 3_600;
 const DAY_SECS: u64 = 86_400;
@@ -107,8 +108,8 @@ impl Policy {
         let backup_at = match &status.backup {
             // A new error in the annotations is reported at once.
             last if self.error.is_some() && last.as_ref().map(|last| &last.message) != self.error.as_ref() => 0,
-            // After damage was found, the next backup is due within an hour, because that task also reads the whole
-            // repository and repairs it.
+            // After damage was found, the next backup is due within an hour, because the task that takes it also reads
+            // the whole repository and repairs it.
             Some(Outcome { at, .. }) if status.is_damaged => after(*at, every.min(MAINTENANCE_RETRY_SECS)),
             Some(Outcome { at, is_failed: false, .. }) => after(*at, every),
             Some(Outcome { at, .. }) => after(*at, every.min(RETRY_SECS)),

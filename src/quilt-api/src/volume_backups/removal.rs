@@ -1,6 +1,8 @@
-//! `POST /api/clusters/{c}/volume-backups/undelete` and `.../erase`: a user with the role `Owner` brings back backups
-//! from the *trash*, where deleted files stay for a week, or removes backups for good. A request that is interrupted
-//! continues when it is repeated.
+//! `POST /api/clusters/{c}/volume-backups/undelete` and `.../erase`: bring back deleted volume backups, or remove
+//! backups for good.
+//!
+//! The caller is an operator, or a user with the role `Owner`. Deleted files stay in a directory, the *trash*, for a
+//! week. A request that is interrupted continues when it is repeated.
 //!
 //! The backups of each PersistentVolumeClaim are in a restic *repository* in an S3 bucket.
 
@@ -71,15 +73,16 @@ pub(crate) async fn undelete(
         && total.files > 0
     {
         // The size of the tenant's backups is recorded in an *account*, which a measurement of the bucket overwrites. A
-        // concurrent measurement may have missed the undeleted files, but it keeps what is added to the account while
-        // it runs. So add the files to the account first, and then measure again.
+        // concurrent measurement may have missed the undeleted files, but it keeps the bytes that are added to the
+        // account during the measurement. So add the files to the account first, and then measure again.
         account::adjust(call.api, tenant, total.counted_bytes).await?;
         account::measure(call.api, store, tenant, backups.epoch, call.replica().wall_ms()).await?;
     }
     Ok(Reply::ok(&total.summary))
 }
 
-/// Copies a file from the directory `trash` into its repository. Returns whether it was missing there.
+/// Copies a file from the directory `trash` into its repository. Returns whether the file was missing in the
+/// repository.
 async fn undelete_file(
     store: &dyn BackupStore,
     path: String,
@@ -139,7 +142,7 @@ pub(crate) async fn erase(
 
     // Namespaces can be deleted and created again under the same name, so the cluster's directory has files that record
     // which namespace owns each subdirectory. Those files are needed while the cluster exists or can be undeleted, so
-    // the whole directory is erased only after that.
+    // the whole directory is erased only once the cluster is gone for good.
     let is_stored = match &access.tenant {
         Some(tenant) => backup_records::is_cluster_stored(&call.replica().own_view(), tenant, cluster)?,
         None => false,

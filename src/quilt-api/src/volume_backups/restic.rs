@@ -1,10 +1,12 @@
 //! `.../nodes/{n}/volumes/{v}/restic/{own|source}/FILE`: serves version 2 of restic's REST protocol to nodes, and
-//! passes the files on to the bucket. Two extra files are the repository's `password`, and `check`, the result of its
-//! last verification.
+//! passes the files on to an S3 bucket.
 //!
-//! Each PersistentVolumeClaim has a restic *repository* for its backups, in an S3 bucket. A node may write a claim's
-//! repository only if the claim's data is on that node and the claim asks for backups. It may read another repository
-//! only while the directory of a new volume waits to be filled from that repository.
+//! Each PersistentVolumeClaim has a restic *repository* for its backups, in that bucket. `own` names the repository of
+//! the volume's claim, and `source` the repository from which the volume is restored. Besides restic's files, each
+//! repository serves `password`, and `check`, the result of its last verification.
+//!
+//! A node may write a claim's repository only if the claim's data is on that node and the claim asks for backups. It
+//! may read another repository only while the directory of a new volume waits to be filled from that repository.
 //!
 //! A *grant* is a signature that lets a cluster read a repository. The *catalog* records the time, size and consistency
 //! of each backup. Deleted files stay in the *trash* for a week.
@@ -96,10 +98,10 @@ impl RequestedRepository {
             return Err(conflict("the claim asks for no backups"));
         };
 
-        // The source comes from an annotation of the volume, and its field `namespace` can name another namespace
-        // without a grant. That is safe because only a user who may write PersistentVolumes can set this field. Other
-        // users ask for a restore with a ConfigMap, and the controller that turns the ConfigMap into the annotation
-        // never copies a namespace from it.
+        // For `Side::Source`, `source` comes from an annotation of the volume, and its field `namespace` can name
+        // another namespace without a grant. That is safe because only a user who may write PersistentVolumes can set
+        // this field. Other users ask for a restore with a ConfigMap, and the controller that turns the ConfigMap into
+        // the annotation never copies a namespace from it.
         let namespace =
             Namespace::find(view, cluster, source.namespace.as_deref().unwrap_or_else(|| claim.namespace()))?;
         let namespace =
@@ -187,14 +189,14 @@ pub(crate) async fn serve(
     let range = parts.headers.get(header::RANGE).map(parse_range).transpose()?.flatten();
 
     // Answer in a separate task, so that the buffers do not count against the memory limit of this request. They count
-    // against the memory that tenants share for transfers instead. Dropping the set aborts that task.
+    // against the memory that tenants share for transfers instead. Dropping the `JoinSet` aborts that task.
     let mut task = JoinSet::new();
     task.spawn(request.answer(parts.method.clone(), range, body).in_current_span());
     let answer = task.join_next().await.and_then(Result::ok);
     answer.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
 }
 
-/// An authorized request for a file or a list.
+/// An authorized request for one file, or for the list of the files of one kind.
 struct FileRequest {
     api: Arc<Api>,
     store: Arc<dyn BackupStore>,

@@ -23,6 +23,7 @@ use crate::tenancy::backup_records;
 
 /// A caller that may use the backups of a cluster.
 pub(super) struct Access {
+    /// Whose share of the memory for transfers the request uses: that of a tenant, or that of the operators.
     pub(super) holder: Holder,
     /// The tenant of the cluster. For an operator it is `None` if the cluster is gone and no record says whose its
     /// backups are.
@@ -93,6 +94,7 @@ pub(super) struct SelectedRepository {
     pub(super) path: String,
     pub(super) directory: String,
     pub(super) claim: String,
+    /// Whether the repository belongs to a deleted namespace whose name a later namespace has taken.
     pub(super) is_of_earlier_namespace: bool,
 }
 
@@ -167,7 +169,8 @@ impl<'a> Selection<'a> {
         Ok(found)
     }
 
-    /// Returns the directory with the newest backup. Deleted backups count, so that a deletion does not change the answer.
+    /// Returns the directory with the newest backup. Deleted backups count, so that a deletion does not change the
+    /// result.
     async fn find_last_used_directory(
         &self,
         store: &dyn BackupStore,
@@ -186,7 +189,7 @@ impl<'a> Selection<'a> {
                 parents.push(repository);
 
                 // The time of a backup is in its entry in the *catalog*, the list of backups that replicas keep in the
-                // bucket. Only release 0.4.0 wrote backups without an entry, and it had no separate directories for
+                // bucket. Only quiltd 0.4.0 wrote backups without an entry, and it had no separate directories for
                 // later namespaces with the same name. So such a backup is older than all backups in those directories,
                 // and gets the time 0.
                 let snapshots = catalog::list_snapshots(store, parents).await?.into_values();

@@ -2,7 +2,7 @@
 //! only for backups that are missing from the *catalog*, in which the control plane normally records these facts.
 //!
 //! A restic *repository* has the backups of one PersistentVolumeClaim. A key that is derived from its password with
-//! scrypt decrypts a *key file*, which contains the key of all other files. No MAC is checked. It would not protect
+//! scrypt decrypts a *key file*, which contains the key of all other files. No MAC is checked. A MAC would not protect
 //! against the node that has written the files, which knows the keys anyway, and a wrong key is noticed because the
 //! result is not JSON.
 
@@ -27,7 +27,8 @@ use crate::response::refuse;
 /// The maximum size of a file that is read. Real key files and snapshots have less than 1 KiB.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 const KEY_FILES_MAX: usize = 2;
-/// The maximum of scrypt's `N` times `r`, which needs 64 MiB of memory. restic chooses at most half of that.
+/// The maximum of scrypt's `N` times `r`, which needs 64 MiB of memory. If `p` is larger than `N`, it counts instead.
+/// restic chooses at most half of that.
 const MEMORY_COST_MAX: u64 = 1 << 19;
 /// The maximum of scrypt's `N` times `r` times `p`, which takes a few seconds. restic aims at half a second.
 const TIME_COST_MAX: u64 = 1 << 23;

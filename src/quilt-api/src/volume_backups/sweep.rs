@@ -1,10 +1,11 @@
 //! The leader's hourly maintenance of the S3 bucket that holds the volume backups. [`SweepJob`] lists its four jobs.
-//! The *epoch* of a control plane changes with each restore, and control planes in other epochs may use the same
-//! bucket.
+//!
+//! The *epoch* of a control plane is 0 at first. When the control plane is restored from a backup of its state, the
+//! epoch becomes the Unix time of that restore in microseconds. Control planes in other epochs may use the same bucket.
 //!
 //! A *round* is one run of a job, and does a limited amount of work for each tenant. Each PersistentVolumeClaim has a
-//! restic *repository* in the bucket. Its *trash* has its deleted files, which can be undeleted for a week. The *owner*
-//! of a directory in the bucket is the namespace whose backups it has.
+//! restic *repository* in the bucket. The repository's *trash* has its deleted files, which can be undeleted for a
+//! week. The *owner* of a directory in the bucket is the namespace whose backups it has.
 //!
 //! The replicated state has records that say which clusters and tenants have backups. Such a record is deleted only
 //! after the files of those backups, and each step can be repeated. So a bucket that is down only delays the work.
@@ -71,7 +72,7 @@ pub async fn sweep_backups(api: Arc<Api>, store: Arc<dyn BackupStore>, stop: imp
 pub(crate) enum SweepJob {
     /// Notes in the bucket which tenants this epoch has, so that other epochs do not delete their backups.
     WriteNotes,
-    /// Records which namespace owns each directory that release 0.4.0 has written.
+    /// Records which namespace owns each directory that quiltd 0.4.0 has written.
     PresumeOwners,
     /// Deletes old files from the trash, and measures the size of each tenant's backups.
     ExpireAndMeasure,
@@ -83,7 +84,7 @@ impl SweepJob {
     pub(crate) const ALL: [Self; 4] = [Self::WriteNotes, Self::PresumeOwners, Self::ExpireAndMeasure, Self::Purge];
 }
 
-/// What this leader has done of a job in the current hour. It is kept only in memory, so a new leader, or a restored
+/// This leader's progress with one job in the current hour. It is kept only in memory, so a new leader, or a restored
 /// control plane, runs the job at once and does not wait for the end of the hour.
 #[derive(Default)]
 pub(crate) struct SweepSchedule {
@@ -208,7 +209,7 @@ impl Sweep<'_> {
     }
 
     /// Records the clusters that have backups in the bucket, but no record of that in the replicated state. That
-    /// happens if release 0.4.0 wrote the backups, or if the state was restored.
+    /// happens if quiltd 0.4.0 wrote the backups, or if the state was restored.
     async fn record_earlier_clusters(self) -> Result<(), Problem> {
         let in_bucket = BTreeSet::from_iter(self.store.list_directories(String::new()).await?);
         for (tenant, cluster) in backup_records::list_stored_clusters(&self.view())? {
@@ -284,8 +285,9 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// Whether expired files must stay in the trash. A tenant gets a week to undelete them after a restore of the
-    /// control plane, and after it was disabled or deleted in any epoch.
+    /// Whether expired files must stay in the trash. They stay for a week after a restore of the control plane. They
+    /// also stay while the tenant is disabled or deleted in any epoch, and for a week after that, so that the tenant
+    /// has time to undelete them.
     async fn is_trash_held(self, tenant: &str) -> Result<bool, Problem> {
         let today = Day::from_wall_ms(self.now_ms);
         let is_newly_restored = !Day::from_wall_ms(self.epoch / 1_000).is_expired(today);
@@ -325,11 +327,12 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// Records an owner for each directory that release 0.4.0 has written: the namespace that now has the directory's
+    /// Records an owner for each directory that quiltd 0.4.0 has written: the namespace that now has the directory's
     /// name. That record is valid only in this epoch.
     ///
-    /// Until it exists, a namespace that is deleted and created again under that name would get the backups of its
-    /// predecessor. The work is therefore urgent, and after a failure with one directory it goes on with the others.
+    /// Until the record exists, a namespace that is deleted and created again under that name would get the backups of
+    /// its predecessor. The work is therefore urgent, and after a failure with one directory it goes on with the
+    /// others.
     async fn presume_earlier_owners(self, tenant: &str) -> Result<SweepProgress, Problem> {
         let mut directories = self.list_plain_directories(tenant).await?;
         self.rotate(&mut directories);
@@ -429,8 +432,8 @@ impl Sweep<'_> {
         Ok(SweepProgress::Finished)
     }
 
-    /// Whether another epoch has had the tenant within a week. A control plane that was restored from this one may have
-    /// taken it over.
+    /// Whether a control plane in another epoch has had the tenant within the last week. A control plane that was
+    /// restored from this one may have taken the tenant over.
     async fn is_used_elsewhere(self, tenant: &str) -> Result<bool, Problem> {
         for epoch in notes::list_epochs(self.store, tenant).await? {
             if epoch != self.epoch

@@ -1,6 +1,9 @@
 //! `GET .../backup-tasks` and `POST .../volumes/{v}/report`: a node waits until a task for one of its volumes is due,
-//! and reports on it. A *task* takes a backup with restic, verifies or prunes the backups, or fills a new volume.
-//! Reports are kept on the PersistentVolume, and the end of a task is an Event of the claim.
+//! and reports on that task.
+//!
+//! A *task* takes a backup with restic, verifies or prunes the backups, or fills a new volume from a backup or from
+//! another volume. Reports are kept in an annotation of the PersistentVolume, and the end of a task creates an Event
+//! for the PersistentVolumeClaim.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -78,7 +81,7 @@ fn plan_tasks(view: &View, agent: Agent, names: &[&str], now_ms: u64) -> Result<
         if let Some((at, task)) = read_policy(view, &claim)?.plan(&status, volume.created_at(), now_ms / 1_000) {
             // Tell the node to clear restic's locks until the claim has had a backup since its creation. The backups
             // belong to the claim's name, so a claim that is created again, with another volume, inherits them. The
-            // node of the former volume may have left locks on them, which it can no longer remove.
+            // node of the former volume may have left locks on them, which that node can no longer remove.
             let clears_locks = status.backed_up_at.is_none_or(|backed_up_at| backed_up_at <= claim.created_at());
             let volume = (*name).to_owned();
             tasks.push((
@@ -123,8 +126,9 @@ pub(crate) async fn list(
         let agent = call.agent(view, cluster, node)?;
         let refusal = check_tenant_is_active(view, &agent.entry.cluster.tenant_id).err();
         let mut planned = plan_tasks(view, agent, &names, now_ms)?;
-        // A disabled or deleted tenant cannot store backups, so its tasks get an error, which the node only reports.
-        // Otherwise the node would begin the backup, for which it may pause the application.
+        // A disabled or deleted tenant cannot store backups, so its tasks get an error. The node reports that error
+        // instead of running the task. Otherwise the node would begin the backup, for which it may pause the
+        // application.
         if let Some(refusal) = refusal
             && call.replica().is_active(Feature::BackupBudgets)
         {

@@ -2,8 +2,8 @@
 //! of memory that tenants share, limit the buffers.
 //!
 //! An upload takes memory from [`BACKUP_UPLOADS`] as its bytes arrive, and never waits for that pool. If that pool has
-//! nothing free, the upload waits once for [`BACKUP_TRANSFERS`], for the most memory that it can need. A request that
-//! has memory from that second pool waits for no pool, so uploads cannot deadlock.
+//! nothing free, the upload waits once for [`BACKUP_TRANSFERS`], for the most memory that the upload can need. A
+//! request that has memory from that second pool waits for no pool, so uploads cannot deadlock.
 //!
 //! A `Claim` is memory that is taken from a pool until the claim is dropped. *Room* is a claim for one request to the
 //! S3 bucket. A *step* of an upload is the arrival of `STEP_BYTES`.
@@ -74,7 +74,8 @@ impl TransferPools {
     }
 }
 
-/// Passes chunks on as the client reads them. A client that stops reading loses its room, and its connection to the bucket.
+/// Passes chunks on as the client reads them. If the client stops reading for `STEP_TIMEOUT`, the room is released and
+/// the download from the bucket ends.
 pub(super) fn send_chunks(mut chunks: StoreItems<Bytes>, room: Claim) -> Body {
     let (sender, mut receiver) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -166,7 +167,7 @@ impl<'a> Upload<'a> {
         Ok(blocks)
     }
 
-    /// Waits for room for a request to the bucket, unless the upload has that already.
+    /// Waits for room for a request to the bucket, unless the upload's memory includes that room already.
     pub(super) async fn wait_for_room(&mut self) -> Result<Option<Claim>, Problem> {
         match self.memory {
             UploadMemory::Received(_) => self.pools.wait_for_room(self.holder).await.map(Some),

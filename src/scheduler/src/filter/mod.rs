@@ -37,7 +37,7 @@ pub struct Filter {
     pub name: &'static str,
     /// The reason why the Pod cannot go to the node; `None` lets it pass.
     pub refuse: fn(&Candidate<'_>) -> Option<String>,
-    /// Whether other Pods cause the refusal, so that the node may take the Pod once they have gone.
+    /// Whether other Pods cause the refusal, so that the node may take the Pod once those Pods have gone.
     pub by_pods: bool,
 }
 

@@ -1,8 +1,8 @@
 //! [`PeerIndex`] counts Pods by topology domain, for the affinity, anti-affinity and spread rules of all known Pods.
 //!
 //! A *domain* is the set of nodes with the same value of a topology label, such as a zone. The *peers* of a rule are
-//! the Pods that it selects; they form a *group*. The *holders* of a rule are the Pods that have it. A group is counted
-//! once, when a Pod with such a rule is first scheduled, and then kept up to date Pod by Pod.
+//! the Pods that it selects; they form a *group*. The *holders* of a rule are the Pods that have that rule in their
+//! spec. A group is counted once, when a Pod with such a rule is first scheduled, and then kept up to date Pod by Pod.
 
 mod tally;
 
@@ -353,7 +353,8 @@ impl PeerIndex {
         };
 
         let nowhere_else = LabelSelector::nothing();
-        // If a scope names its namespaces and selects no further ones, only those have to be searched.
+        // A peer must match every *scope* of the term: a label selector with the namespaces in which it applies. If one
+        // scope names its namespaces and selects no further ones, only those namespaces have to be searched.
         match term.peers.scopes.iter().find(|scope| scope.namespace_selector == nowhere_else) {
             Some(scope) => {
                 for namespace in &scope.namespaces {

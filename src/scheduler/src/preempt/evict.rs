@@ -113,8 +113,8 @@ impl Eviction {
 }
 
 impl Batch {
-    /// Adds the eviction for `pod`, and counts its victims in their budgets. Returns `false`, and adds nothing, if the batch
-    /// writes one of the Pods already.
+    /// Adds the eviction for `pod`, and counts its victims in their PodDisruptionBudgets. Returns `false`, and adds
+    /// nothing, if the batch already has a precondition on one of the Pods that the eviction changes.
     pub(crate) fn evict(
         &mut self,
         pod: &Pod,

@@ -17,7 +17,8 @@ use crate::preempt::budgets::Budgets;
 use crate::refusals::same_demands;
 use crate::snapshot::{NodeLedger, Snapshot};
 
-/// The search ends once this many nodes could make room, or one in [`CANDIDATES_SHARE`] nodes if that is more.
+/// The search ends once this many nodes could make room, or one in [`CANDIDATES_SHARE`] nodes if that is more. It
+/// continues as long as the best node would violate a PodDisruptionBudget.
 const CANDIDATES_MIN: usize = 100;
 const CANDIDATES_SHARE: usize = 10;
 
@@ -52,9 +53,9 @@ struct CandidateNode<'a> {
     violations: usize,
 }
 
-/// The sort key of a candidate; the lowest wins. It compares the number of violated budgets, the highest priority among
-/// the victims, the sum of their priorities, and their number. Then it prefers the node whose most important victim has
-/// run for the shortest time, and then the oldest node.
+/// The sort key of a candidate; the lowest wins. It compares the number of victims that violate a budget, the highest
+/// priority among the victims, the sum of their priorities, and their number. Then it prefers the node whose most
+/// important victim has run for the shortest time, and then the oldest node.
 type Rank = (usize, i64, i64, usize, Reverse<Timestamp>, Revision);
 
 /// Plans evictions, and remembers for which Pods no eviction helps.
@@ -143,8 +144,8 @@ fn list_lower_priority_pods<'a>(snapshot: &'a Snapshot, pod: &'a Pod, node: &Nod
     pods.filter(move |other| !other.ended && other.priority < pod.priority && replaced != Some(&*other.uid))
 }
 
-/// Finds the fewest Pods that have to leave `node` for `pod`. `None` if `pod` would not fit even after all Pods of
-/// lower priority have left.
+/// Finds the Pods that have to leave `node` for `pod`, and spares every Pod that can stay. `None` if the node has no
+/// Pods of lower priority, or if `pod` would not fit even after all of them have left.
 fn find_victims<'a>(
     snapshot: &'a Snapshot,
     budgets: &Budgets,

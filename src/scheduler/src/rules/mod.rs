@@ -100,7 +100,7 @@ impl Rules {
         self.affinity.is_empty() && self.anti_affinity.is_empty() && self.preferred.is_empty() && self.spread.is_empty()
     }
 
-    /// Whether a Pod with these rules may fit somewhere once other Pods have been bound.
+    /// Whether binding other Pods can make a node fit a Pod with these rules.
     #[must_use]
     pub fn wait_for_others(&self) -> bool {
         !self.affinity.is_empty() || self.spread.iter().any(|constraint| constraint.required)

@@ -14,7 +14,7 @@ use super::{Constraint, Hashed, NodeFilter, Peers, PodTerm, Rules, Scope, Topolo
 /// Each spread constraint keeps a copy of the topology keys of the Pod's other constraints, up to this number. Further
 /// keys do not affect which nodes it counts.
 const OTHER_KEYS_MAX: usize = 16;
-/// The length at which a copied key is cut. No label is this long, so the rest makes no difference.
+/// The length at which a copied key is cut. No label key is this long, so the rest makes no difference.
 const KEY_BYTES_MAX: usize = 324;
 
 /// Parses the rules of one Pod. It holds the other fields of that Pod to which the rules refer.
@@ -80,7 +80,8 @@ impl RulesReader<'_> {
         };
         let keys_of = [keys(false), keys(true)];
 
-        // A filter may be large, so it is hashed once for all constraints with the same policies.
+        // A `NodeFilter` may be large, so it is hashed once for all constraints with the same `nodeAffinityPolicy` and
+        // `nodeTaintsPolicy`.
         let mut filters = BTreeMap::new();
         let read = |one: RawConstraint| {
             let required = is_required(&one);

@@ -28,7 +28,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Attempts {
     /// The reviewer for the current round of decisions, if the cluster has webhooks or policies.
     pub(super) reviewer: Option<Arc<dyn Reviewer>>,
-    /// The running reviews. A review returns no attempt if its admission requests kept changing.
+    /// The running reviews. A review hands its attempt back when the answers have arrived, or returns `None` if the
+    /// attempt's admission requests kept changing.
     reviews: FuturesUnordered<BoxFuture<'static, (Key, Option<SchedulingAttempt>)>>,
     in_review: HashSet<Key>,
     /// Attempts that have their answers, and continue when the Pod is decided again.

@@ -1,9 +1,11 @@
 //! *Holds* Pods that have been assigned a node but wait for their volumes. The scheduler reserves a volume for each
-//! unbound claim, or names the node in the claim, and binds the Pod when all claims are bound.
+//! unbound claim, or names the node in the claim so that a volume is provisioned there, and binds the Pod when all
+//! claims are bound.
 //!
-//! Until then the snapshot shows the Pod on its node, so that no other Pod takes its room or breaks its rules. The Pod
-//! sleeps in the queue, and is decided again whenever something changes. A hold is not stored: a new Raft leader finds
-//! the Pod's node again from the claims.
+//! A Pod is also held while admission reviews its binding. The *snapshot*, the scheduler's in-memory copy of the
+//! cluster, shows a held Pod on its node, so that no other Pod takes its room or breaks its rules. The Pod sleeps in
+//! the queue, and is decided again whenever something changes. A hold is not stored: a new Raft leader finds the Pod's
+//! node again from the claims.
 
 use quilt_objects::admission::Part;
 use quilt_proto::Key;
@@ -37,7 +39,8 @@ impl Runner {
         self.snapshot.volumes().usable(&binding.pod, &[]).choose(node).unwrap_or_default()
     }
 
-    /// Adds the choices that are not written yet to `batch`, all or none, and applies them to the snapshot.
+    /// Adds the writes for the `choices` of `choose_volumes` to `batch`, all or none, and applies them to the snapshot.
+    /// Choices that are written already are skipped.
     pub(super) fn reserve(
         &mut self,
         choices: &[Choice],

@@ -1,5 +1,8 @@
-//! Runs the scheduler on a replica. Every replica keeps a snapshot of each cluster that is not idle, and only the Raft
-//! leader acts on it. All writes go through `propose_local`, which fails once the leadership has ended.
+//! Runs the scheduler on a replica.
+//!
+//! Every replica keeps a *snapshot*, an in-memory copy of the objects that matter for scheduling, of each cluster that
+//! is not idle. Only the Raft leader acts on the snapshots. Every write is proposed under one leadership, and fails
+//! once that leadership has ended.
 //!
 //! `runner` has the loop of one cluster, and `turn` runs one *turn*: a round of decisions and writes. The other modules
 //! keep the state of pending Pods between turns.
@@ -59,6 +62,9 @@ struct Question {
 
 impl Scheduler {
     /// Creates the scheduler of `replica`, and registers the services for [`SpreadRequest`] and [`RejectionsRequest`].
+    ///
+    /// The first asks how many Pods of a workload would move if they were spread over the nodes again. The second asks
+    /// why each node refuses a pending Pod.
     #[must_use]
     pub fn new(replica: Replica, memory: Arc<ClusterMemory>) -> Self {
         let runners = Arc::new(ClusterRunners::new("scheduler", QUESTIONS_MAX, memory));

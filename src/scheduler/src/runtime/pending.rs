@@ -23,8 +23,8 @@ const REFUSAL_FIELDS: [[&str; 2]; 4] = [GENERATION, ["status", "conditions"], NO
 pub(super) struct Refused {
     pub(super) pod: Pod,
     pub(super) message: String,
-    /// Whether the Pod's `status.nominatedNodeName` must be cleared, because no preempted Pod is leaving that node any
-    /// more.
+    /// Whether the Pod's `status.nominatedNodeName` must be cleared, because the Pod no longer waits for preempted Pods
+    /// to leave that node.
     pub(super) is_stranded: bool,
     pub(super) attempt: SchedulingAttempt,
 }
@@ -54,7 +54,7 @@ impl Refused {
 }
 
 impl Runner {
-    /// Writes into each refused Pod why it is pending, unless it says so already.
+    /// Writes into each refused Pod why it is pending, unless its condition has that reason already.
     pub(super) async fn write_refusals(&mut self, refusals: Vec<Refused>, view: &View) -> Result<(), RunnerError> {
         let read = |key: &Key| view.get(key).ok().flatten();
         let mut compares = Vec::new();

@@ -15,7 +15,7 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 const SLEEP_MAX: Duration = Duration::from_secs(60);
 
 /// When more Pods than this sleep, wake-ups are separated by a pause that grows with the number of Pods. Each wake-up
-/// decides all of them again, and in a large cluster there is a cause for one all the time, because running Pods end.
+/// decides all of them again, and a large cluster causes wake-ups all the time, because running Pods end.
 const WOKEN_AT_ONCE: usize = 1_000;
 /// The length of that pause for each sleeping Pod.
 const WAKE_PAUSE_EACH: Duration = Duration::from_micros(20);
@@ -111,7 +111,7 @@ impl Queue {
         keys
     }
 
-    /// Queues a Pod that no node takes; it sleeps until [`Queue::wake`].
+    /// Queues a Pod that no node takes; it sleeps until [`Queue::wake`], or for `SLEEP_MAX`.
     pub(super) fn sleep(&mut self, key: &Key, priority: i64, created: Revision, now: Instant) {
         self.sleep_until(key, priority, created, now + SLEEP_MAX);
     }

@@ -1,6 +1,8 @@
-//! [`Runner`] is the scheduler of one cluster. On every replica it keeps the snapshot and the queue of pending Pods
-//! current from the watch. On the leader it also runs *turns*, each of which decides some Pods and writes the
-//! decisions.
+//! [`Runner`] is the scheduler of one cluster.
+//!
+//! On every replica it watches the store to keep the queue of pending Pods and the *snapshot* current. The snapshot is
+//! an in-memory copy of the objects that matter for scheduling. On the leader it also runs *turns*, each of which
+//! decides some Pods and writes the decisions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -172,8 +174,8 @@ impl ClusterRunner for Runner {
                 Some(question) = self.inbox.messages.recv(), if self.questions.len() < QUESTIONS_MAX => {
                     self.questions.push(question);
                 }
-                // Consume changes of the cluster's own record in the store. A change that stayed unseen would start
-                // this runner again after it has stopped for being idle.
+                // Consume changes of the record that describes the cluster in the store. A change that stayed unseen
+                // would start this runner again after it has stopped for being idle.
                 Ok(()) = self.inbox.record.changed() => {}
                 () = tokio::task::yield_now(), if ready => {}
                 () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
@@ -238,12 +240,13 @@ impl Runner {
         }
     }
 
-    /// Whether the snapshot has the scheduler's last write, and all changes from before the last requested run.
+    /// Whether the snapshot has the scheduler's last write, and all changes from before the last request to schedule
+    /// all pending Pods at once (`Scheduler::schedule_now`).
     fn is_current(&self) -> bool {
         self.inbox.run_requests.is_reached(self.reached)
     }
 
-    /// Answers the questions whose revision the snapshot has reached.
+    /// Answers the *questions*, which are requests to read the snapshot, whose revision the snapshot has reached.
     fn answer_questions(&mut self) {
         let Self { questions, snapshot, reached, .. } = self;
         for question in questions.extract_if(.., |question| question.revision <= *reached) {
@@ -429,7 +432,7 @@ impl Runner {
         Some(Instant::now() + Duration::from_millis(due.saturating_sub(now)))
     }
 
-    /// Writes Events in the background, after all bindings.
+    /// Writes Events in the background, once no Pod in the queue is ready to be scheduled.
     fn write_events(&mut self) {
         let Some(leader) = self.leader else { return };
         if self.writing_events.is_some() || !self.queue.is_quiet() {
@@ -456,8 +459,8 @@ fn is_listed(key: &Key) -> bool {
     KINDS.contains(&(parts.group, parts.resource))
 }
 
-/// Whether a change of a Pod may make room for other Pods: it has ended, has lost its nomination, or has other requests
-/// or labels.
+/// Whether a change of a Pod may make room for other Pods: it has ended, has lost its `nominatedNodeName`, or has other
+/// requests or labels.
 fn may_free_room(before: &Pod, after: &Pod) -> bool {
     let has_left = before.nomination().is_some_and(|node| after.nomination() != Some(node) && after.node != node);
     let has_changed = !before.node.is_empty()

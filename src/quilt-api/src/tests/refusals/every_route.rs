@@ -64,8 +64,8 @@ async fn malformed_options_are_refused() {
     assert_eq!(world.plane.view().await.revision(), before, "something was stored");
 }
 
-/// The routes that read or delete applied objects need the query parameter `cluster_id`. They look the object up in
-/// that cluster before they check other parameters.
+/// The routes below `/api/k8s` that read or delete what a manifest has created need the query parameter `cluster_id`.
+/// They look the object up in that cluster before they check other parameters.
 #[tokio::test]
 async fn manifest_queries_need_a_cluster() {
     let world = World::start().await;

@@ -1,6 +1,9 @@
-//! Tests what the *catalog*, which lists a cluster's volume backups, says about them, and how a node's reports about
-//! them change that. Nodes make the backups with restic, into an S3 bucket. The *epoch* of a control plane changes with
-//! each restore of its state, and a restored *copy* can share the bucket with its original.
+//! Tests what the list of a cluster's volume backups shows about each backup, and how a node's reports change that list
+//! and the status of the volume.
+//!
+//! Nodes make the backups with restic, into an S3 bucket. The *epoch* of a control plane is a number that changes each
+//! time the control plane is restored from a backup of its state. A restored control plane, a *copy*, can share the
+//! bucket with its original.
 
 use axum::body::Body;
 use quilt_api_types::volume_backups::VolumeStatus;
@@ -47,7 +50,8 @@ async fn a_backup_keeps_its_facts_when_its_files_are_copied() {
 }
 
 /// A backup comes from a copy of the control plane if its epoch is neither the current one nor a predecessor of it.
-/// Here the control plane is in the epoch 1 and then in the epoch 3, and has never been in the epoch 2.
+/// Here a backup is made in each of the epochs 0, 1 and 2. Every control plane descends from the epoch 0, and
+/// `try_sweep` records the epoch 1 as one of this control plane's. Nothing records the epoch 2.
 #[tokio::test]
 async fn only_the_backups_of_other_epochs_are_those_of_copies() {
     let mut customer = Customer::start().await;

@@ -28,7 +28,7 @@ pub(super) async fn start_with_backup() -> Customer {
     customer
 }
 
-/// Stores a backup as release 0.4.0 did: only in the bucket, without any record in the replicated state.
+/// Stores a backup as quiltd 0.4.0 did: only in the bucket, without any record in the replicated state.
 pub(super) async fn start_with_earlier_backup(bytes: u64) -> Customer {
     let customer = Customer::start().await;
     customer.store.put(format!("{}/default/data/snapshots/{HASH}", customer.node.cluster), "x".into());

@@ -183,8 +183,8 @@ async fn a_failed_verification_is_an_alarm_at_once() {
     let failed = json!({"backed_up_at": START, "maintenance": {"is_failed": true}});
     let damaged = json!({"backed_up_at": START, "is_damaged": true});
 
-    // For a claim without a backup schedule, a failed verification of its backups raises no alarm. They would never be
-    // verified again, so nothing would end the alarm. Known damage raises the alarm in any case.
+    // For a claim without a backup schedule, a failed verification of its backups raises no alarm. The backups would
+    // never be verified again, so nothing would end the alarm. Known damage raises the alarm in any case.
     for (every, status, expected) in
         [("1h", &failed, 1), ("1h", &damaged, 1), ("off", &failed, 0), ("off", &damaged, 1)]
     {

@@ -13,8 +13,8 @@ use super::lifetime::{replace_namespace, start_with_backup, start_with_earlier_b
 use crate::server::Quilt;
 use crate::tenancy::backup_records::{self, PurgeOrder};
 
-/// Returns the epoch of a restore that happens `minutes` from now. Such an epoch is the time of the restore in
-/// microseconds.
+/// Returns the epoch of a restore that happens `minutes` from now. The epoch of a restored control plane is the Unix
+/// time of the restore in microseconds.
 fn choose_epoch(customer: &Customer, minutes: i64) -> u64 {
     customer.plane.replica.wall_ms().saturating_add_signed(minutes * 60_000) * 1_000
 }
