@@ -1,4 +1,5 @@
-//! Tests that the benchmarks run, and checks the benchmark goals that do not depend on the speed or load of the host.
+//! Tests that the benchmarks run, and checks those of their performance goals that do not depend on the speed or load
+//! of the host.
 //!
 //! A benchmark prints a table with one *row* for each measurement. A row compares quiltd (`ours`) with a `peer`, such
 //! as etcd or upstream Kubernetes.
@@ -45,7 +46,7 @@ fn read_figure(written: &Value, name: &str) -> Result<f64> {
     row["ours"].as_f64().with_context(|| format!("{name} has no figure"))
 }
 
-/// A short run writes the requested rows, and its counts are within the goals.
+/// A short run writes the requested rows, and its counts are within the limits in `COUNTS`.
 #[test]
 fn counts_are_within_their_goals() -> Result<()> {
     let counted = syncs::method().is_some();

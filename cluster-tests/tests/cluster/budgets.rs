@@ -35,8 +35,8 @@ async fn create(client: &Client, path: &str, object: &Value) -> Result<bool> {
     Ok(false)
 }
 
-/// Checks a control plane that release 0.2.0 or an earlier one has created: its budgets are enforced only once the operator turns
-/// them on.
+/// Checks a control plane that quiltd 0.2.0 or an earlier release has created: its budgets are enforced only once the
+/// operator turns them on.
 pub(crate) async fn are_enforced_on_request(admin: &Client) -> Result<()> {
     let tenant = admin.patch(&format!("{TENANTS}/default/budget"), &json!({"objects": 1})).await?.expect(200)?;
     ensure!(tenant["usage"]["objects"].as_u64() > Some(1), "{tenant}");

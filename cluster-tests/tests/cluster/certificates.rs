@@ -43,9 +43,10 @@ async fn days_left(cli: &Cli) -> Result<Vec<u64>> {
     Ok(renewed.filter_map(|one| Some(one["expires_at"].as_u64()?.saturating_sub(now) / DAY.as_secs())).collect())
 }
 
-/// All certificates of a control plane expire while it is stopped. It still starts, even a replica that lacks the CAs'
-/// keys in its directory, and all certificates are valid for a year again. `certs rotate` then replaces them once more
-/// while clients go on.
+/// All certificates of a control plane expire while it is stopped.
+///
+/// Every replica still starts, even one that lacks the CAs' keys in its directory, and all certificates are valid for a
+/// year again. `quiltd operator certs rotate` then replaces them once more while clients keep working.
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_certificates_are_renewed() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -91,7 +92,7 @@ async fn expired_certificates_are_renewed() -> Result<()> {
     .await?;
     client.create_config_map("after").await?;
 
-    // The CAs are replaced, while all clients of this test trust only the first CA.
+    // The CAs are replaced, while all clients of this test trust only the old CA.
     cli.run("operator certs rotate --authorities").await?;
     let listed = cli.run("operator certs list").await?;
     ensure!(listed.matches("serving CA 2").count() == 6, "{listed}");
@@ -111,8 +112,8 @@ async fn expired_certificates_are_renewed() -> Result<()> {
     Ok(())
 }
 
-/// The CAs are replaced, and the first CAs are retired. The agent has fetched the new CAs automatically, so the log of
-/// its Pod can still be read.
+/// The CAs are replaced, and the old CAs are retired, so that they are no longer trusted. The agent has fetched the new
+/// CAs automatically, so the log of its Pod can still be read.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]
 async fn agents_follow_the_cas() -> Result<()> {

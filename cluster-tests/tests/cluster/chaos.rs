@@ -1,6 +1,8 @@
-//! Runs chaos scenarios with fixed seeds, and tests the chaos tool itself. A scenario runs real processes under named
-//! faults, and checks the product's numbered *promises* (such as G3) against what the clients saw. A run is *void* if
-//! it proves nothing, for example because a fault had no effect.
+//! Runs chaos scenarios with fixed seeds, and tests the chaos tool itself.
+//!
+//! A scenario runs real processes under named faults, and checks the product's numbered *promises* (such as G3, "no
+//! acknowledged write is lost") against what the clients saw. A run is *void* if it proves nothing, for example because
+//! a fault had no effect.
 //!
 //! `./scripts/chaos` runs all scenarios; the default tests here have one scenario for each kind of fault.
 
@@ -97,12 +99,11 @@ async fn expect_pass(test: &str) -> Result<()> {
     Ok(())
 }
 
-/// Cuts off a follower while the bug `planted` is deliberately introduced, and expects the run to report `promise` as
-/// broken.
+/// Cuts off a follower in a run with the deliberate bug `planted`, and expects the run to report `promise` as broken.
 async fn find(planted: Planted, promise: Promise) -> Result<()> {
     let setting = Setting { planted: Some(planted), ..setting()? };
-    // The scenario cuts off a follower, because the nodes whose Pods must not be evicted talk to the first leader.
-    // Without the bug, they therefore keep working.
+    // The scenario cuts off a follower, not the leader, because the nodes whose Pods must not be evicted talk to the
+    // replica that leads at the start. So these nodes keep working, unless the bug hits them.
     static SCENARIO: Scenario = Scenario {
         name: "planted",
         shows: "A planted bug is found.",
@@ -133,7 +134,11 @@ async fn an_eviction_fails_the_run() -> Result<()> {
     find(Planted::HeartbeatsLost, Promise::G23).await
 }
 
-/// Runs the scenarios `greedy-tenant` and `greedy-unlimited` with low limits, and without a verdict on speed.
+/// Runs a short form of the scenarios `greedy-tenant` and `greedy-unlimited`, in which a tenant asks for a million
+/// large Pods.
+///
+/// The tenant first has a small budget (a limit on what it may store), and then none. The replicas have a low memory
+/// limit. The latency of other tenants cannot fail the run.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_greedy_tenant_ends_no_replica() -> Result<()> {
     const fn greedy(budget_mib: Option<u64>) -> Fault {
@@ -187,8 +192,10 @@ fn find_first_replicas(place: &Path) -> Vec<u32> {
     pids.filter(is_one).collect()
 }
 
-/// A replica is killed without the scenario's knowledge. The program `chaos` prints FAIL with the broken promise and
-/// the command that repeats the run, exits with 1, and keeps logs, data directories and the history.
+/// A replica is killed without the scenario's knowledge.
+///
+/// The program `chaos` prints FAIL with the broken promise and the command that repeats the run, exits with 1, and
+/// keeps logs, data directories and the clients' history of requests.
 #[test]
 fn a_broken_promise_is_reported_and_kept() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -301,7 +308,7 @@ async fn a_fault_without_effect_is_void() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn processes_without_the_shim_are_void() -> Result<()> {
     static SCENARIO: Scenario = LYING_DISK;
-    // Preload a library that every process has loaded anyway instead of the shim.
+    // In place of the shim, preload the C library, which every process has loaded anyway.
     let maps = fs::read_to_string("/proc/self/maps")?;
     let libraries = maps.lines().filter_map(|line| line.split_whitespace().nth(5));
     let other = libraries.into_iter().find(|path| path.contains("libc.so")).context("a C library")?;

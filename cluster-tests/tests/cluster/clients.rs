@@ -1,8 +1,10 @@
-//! Tests that published clients work with custom and built-in kinds: kopf, Helm's own code, and the official clients
-//! for Python and JavaScript. Each uses a follower. The leader is killed while the kopf operator runs.
+//! Tests that published clients work with custom and built-in kinds: the operator framework kopf, Helm's own code, and
+//! the official clients for Python and JavaScript.
 //!
-//! It also tests published tools with the OpenAPI document of the Quilt API: a generator of clients, and Schemathesis,
-//! which calls every route with valid and invalid data.
+//! Each client talks to a follower. The leader is killed while the kopf operator runs.
+//!
+//! The module also tests published tools with the OpenAPI document of the Quilt API (quiltd's own REST API): a
+//! generator of clients, and Schemathesis, which calls every route with valid and invalid data.
 
 use std::time::Duration;
 

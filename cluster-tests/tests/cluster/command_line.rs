@@ -62,7 +62,8 @@ async fn failures_have_an_exit_code_and_a_hint() -> Result<()> {
     Ok(())
 }
 
-/// A reader may close the pipe after the first line. Any other failure to write the output is an error.
+/// A program that reads the output may close the pipe after the first line. Any other failure to write the output is an
+/// error.
 #[tokio::test(flavor = "multi_thread")]
 async fn output_may_be_read_in_part() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;

@@ -1,5 +1,8 @@
-//! Tests the server side of the web console: its files, allowed origins, session tokens, `quiltd ui` and `--ui-listen`.
-//! Single sign-on is tested in `logins.rs`.
+//! Tests the server side of the web console: its files, allowed origins (CORS), session tokens, `quiltd ui` and
+//! `--ui-listen`. Single sign-on is tested in `logins.rs`.
+//!
+//! A login exchanges a key for a *session token*. `quiltd ui` serves the console on a local port and forwards its
+//! requests to the replicas. `--ui-listen` gives a replica a separate port for browsers.
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
@@ -180,7 +183,8 @@ async fn a_token_stands_for_its_key() -> Result<()> {
         ended.post(SESSION, &json!({})).await?.expect(401)?;
     }
 
-    // The 65th login with a key ends the first session of that key, and no session of another key.
+    // A key has at most 64 sessions. The 65th login with a key ends the first session of that key, and no session of
+    // another key.
     let (second, _) = log_in(&admin).await?;
     for _ in 2..65 {
         log_in(&admin).await?;

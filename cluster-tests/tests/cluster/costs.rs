@@ -17,10 +17,10 @@ use serde_json::{Value, json};
 
 /// Decides the order of the cases, and how many times each case refers to its large value.
 const SEED: u64 = 1;
-/// A process may grow by this many times the bytes that a case sends, which include all that it stores.
+/// A process may grow by this many times the bytes that a case sends, which include all that the case stores.
 const MULTIPLE: usize = 32;
-/// The growth that is allowed on top of `MULTIPLE`. It is about twice the memory that a request body with the most JSON
-/// values takes.
+/// The growth that is allowed on top of `MULTIPLE`. It is about twice the memory that it takes to parse a request body
+/// with as many JSON values as the API accepts.
 const ALLOWANCE: usize = 160 << 20;
 /// Each process can allocate at most this much more memory than at its start.
 const CAP: usize = 3 << 30;
@@ -34,7 +34,8 @@ const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
 const THINGS: &str = "/apis/example.com/v0/things";
 
-/// A request to the Kubernetes API of the case's cluster, or to `/api/k8s`.
+/// A request to the Kubernetes API of the case's cluster, or to the routes for manifests, `/api/k8s`, of quiltd's own
+/// Quilt API.
 struct Request {
     method: Method,
     path: String,
@@ -46,9 +47,10 @@ struct Request {
 
 enum Step {
     Send(Request),
-    /// The simulated node named `plain` reads this path many times at once.
+    /// The test acts as the agent of the node named `plain`, and reads this path of the node many times at once.
     Poll(String),
-    /// A dry run of undoing the first update of the custom object `a`. The answer must contain this text.
+    /// Asks `/quilt/restore` for a dry run that undoes the first update of the custom object `a`. The answer must
+    /// contain this text.
     Undo(&'static str),
 }
 
@@ -146,10 +148,10 @@ fn config_map_rules() -> Value {
     json!([{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}])
 }
 
-/// A name, and a function that returns the steps for a given number of references.
+/// The name of a case, and a function that returns its steps, given how many times they refer to the large value.
 type Case = (&'static str, fn(usize) -> Vec<Step>);
 
-/// The cases that run in the cluster of the real agent.
+/// The cases that need the real agent. They run in the Kubernetes cluster `default`, which that agent has joined.
 const AGENT_CASES: &[Case] = &[
     ("one key in many files", |count| {
         let create_pod = create(PODS, "files", &pod_with_files("files", count, &json!({})));
@@ -178,7 +180,7 @@ const AGENT_CASES: &[Case] = &[
     }),
 ];
 
-/// The cases that need only the replica. Each runs in a cluster of its own.
+/// The cases that need only the replica. Each runs in a Kubernetes cluster of its own, which that replica serves.
 const REPLICA_CASES: &[Case] = &[
     ("placements and objects of a node", |count| {
         let node = json!({"nodeName": "plain"});

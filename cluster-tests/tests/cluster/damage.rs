@@ -21,7 +21,7 @@ fn files(directory: &Path, ending: &str) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Counts the objects of a list that this test has created.
+/// Counts those objects in a list that this test has created.
 fn count_ours(list: &Value) -> usize {
     items(list).filter(|map| map["metadata"]["name"].as_str().is_some_and(|name| name.starts_with("ours-"))).count()
 }
@@ -68,9 +68,11 @@ async fn flush(cluster: &Cluster, id: u16) -> Result<()> {
     Ok(())
 }
 
-/// The tables of a stopped follower's state are corrupted, and with them its own snapshot, which shares these files. At
-/// its next start the follower reports the damage, moves the damaged state out of the way, gets a new state from a peer
-/// and serves the same data as the other replicas. The follower recovers once more after its tables are deleted.
+/// The tables of a stopped follower's state are corrupted, and with them the follower's Raft snapshot, which shares
+/// these files.
+///
+/// At its next start the follower reports the damage, moves the damaged state out of the way, gets a new state from a
+/// peer and serves the same data as the other replicas. The follower recovers once more after its tables are deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_state_is_replaced() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;

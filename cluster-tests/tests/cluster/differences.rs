@@ -1,5 +1,7 @@
-//! Tests that quiltd behaves like the API, the kubelet and the controllers of upstream Kubernetes, by replaying what
-//! `cargo xtask compare --record` has recorded of them.
+//! Tests that quiltd behaves like the API server, the kubelet and the controllers of upstream Kubernetes.
+//!
+//! `cargo xtask compare --record` has recorded how these programs behave. The tests give quiltd the same input, and
+//! compare its behaviour with the recordings.
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +30,8 @@ async fn pods_behave_as_recorded_on_a_kubelet() -> Result<()> {
 }
 
 fn prepare_replay(options: Options) -> Result<controllers::Comparison> {
-    // A long timeout does not slow down a passing run: only a run that differs from the recording waits for all of it.
+    // The timeout is how many seconds quiltd may stay in another state than the recorded one. A long timeout does not
+    // slow down a passing run, because the wait ends as soon as the states match.
     let options = Options { timeout: 60, ..options };
     Ok(controllers::Comparison {
         root: root(),

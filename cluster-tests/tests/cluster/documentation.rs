@@ -62,7 +62,7 @@ async fn the_first_walk_is_what_dev_prints() -> Result<()> {
 /// The page that `kubelets.rs` follows, on hosts with containers.
 const KUBELETS: &str = "docs/start/kubelets.md";
 
-/// The pages that the tests of their topics follow.
+/// The pages whose commands are run by tests in other modules, such as `backups` and `keys`.
 const TESTED_ELSEWHERE: &[&str] = &[
     "docs/extend/releasing.md",
     "docs/operate/keys.md",
@@ -201,7 +201,7 @@ async fn upgrading_works_after_a_replacement() -> Result<()> {
     follow(&["docs/operate/replicas.md", "docs/operate/certificates.md", "docs/operate/upgrading.md"]).await
 }
 
-/// Fails if one of these pages, or parts of pages, has a block that no test runs.
+/// Fails if one of these pages, or parts of pages, has a block of commands that no test runs.
 fn check_tested(pages: &[Page]) -> Result<()> {
     let parts: Vec<Page> = TESTED
         .iter()
@@ -225,7 +225,8 @@ fn every_page_with_commands_has_a_test() -> Result<()> {
     check_tested(&pages()?)
 }
 
-/// Each link in the table of "What did you lose?" leads to a section that has commands, all of which a test runs.
+/// The manual's page "What did you lose?" has a table. Each link in that table leads to a section that has commands,
+/// all of which a test runs.
 #[test]
 fn every_page_for_a_loss_has_a_test() -> Result<()> {
     let text = pages::read_text("docs/operate/lost.md")?;

@@ -1,5 +1,5 @@
-//! Tests that the Service `kubernetes` leads to the running replicas, in the built-in cluster and in the clusters of
-//! tenants.
+//! Tests that the Service `kubernetes` leads to the running replicas, in the built-in cluster `default` and in the
+//! clusters that tenants create.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -21,7 +21,8 @@ fn addresses(groups: &Value, ports: &str, ips: impl Fn(&Value) -> Vec<Value>) ->
     groups.flat_map(|group| ips(group).into_iter().map(|ip| format!("{ip}:{}", group[ports][0]["port"]))).collect()
 }
 
-/// Waits until Endpoints and EndpointSlices of this cluster have exactly these replicas.
+/// Waits until the Service's Endpoints and EndpointSlices have exactly the addresses in `replicas`. `base` is the path
+/// prefix of the cluster's API, which is empty for the built-in cluster.
 async fn wait_for_endpoints(client: &Client, base: &str, replicas: &BTreeSet<String>) -> Result<()> {
     until(&format!("{base}: the Service kubernetes leads to {replicas:?}"), || async {
         let endpoints =

@@ -149,8 +149,9 @@ fn pod(name: &str, mut spec: Value) -> Value {
     json!({"metadata": {"name": name, "labels": {"app": "a"}}, "spec": spec})
 }
 
-/// Installs a CustomResourceDefinition, creates an object of its kind, and deletes the definition. Controllers carry
-/// out these steps, so afterwards the controllers that run have seen all earlier writes.
+/// Installs a CustomResourceDefinition, creates an object of its kind, and deletes the definition.
+///
+/// These steps need controllers. So once they are done, whichever controllers run have seen all earlier writes.
 async fn install_and_delete_definition(admin: &Client) -> Result<()> {
     let version =
         json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
@@ -220,7 +221,8 @@ async fn what_a_suite_writes_stays() -> Result<()> {
     ensure!(!log.contains("--cert-dir has no effect"), "{log}");
 
     let written = write_objects(admin).await?;
-    // These are more Secrets than any default limit allows.
+    // These are more writes in a minute than quiltd's default rate limit allows an ordinary user. `quiltd envtest` must
+    // accept them all.
     for number in 0..120 {
         admin
             .post("/api/v1/namespaces/kube-public/secrets", &json!({"metadata": {"name": format!("s{number}")}}))

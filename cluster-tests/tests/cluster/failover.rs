@@ -14,9 +14,10 @@ use serde_json::json;
 
 use crate::monitoring::wait_for_lines;
 
-/// The leader is killed under three writers. The writers of the other replicas see no error, and every acknowledged
-/// write took effect once. A watch on a follower delivers each write exactly once and in order. The killed replica
-/// returns and has the same objects.
+/// The leader is killed while three clients write, one through each replica.
+///
+/// The clients of the other replicas see no error, and every acknowledged write took effect once. A watch on a follower
+/// delivers each write exactly once and in order. The killed replica returns and has the same objects.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_is_killed() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -199,7 +200,8 @@ async fn an_answer_holds_on_every_replica() -> Result<()> {
     Ok(())
 }
 
-/// A replica without a leader answers from its own state if the client accepts that, and says so.
+/// A replica without a leader answers from its own state if the client accepts stale data, and marks the answer with
+/// the header `x-quilt-stale`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_without_a_leader_answers_stale_reads() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -222,8 +224,8 @@ async fn a_replica_without_a_leader_answers_stale_reads() -> Result<()> {
     Ok(())
 }
 
-/// A leader is elected although each sync takes 1.1 s. On a real disk a vote takes two syncs, which the tests of
-/// `quilt-raft`, with one sync, cannot show.
+/// A leader is elected although each sync takes 1.1 s. With real storage a vote takes two syncs. The tests of the crate
+/// `quilt-raft` cannot show that, because a vote takes only one sync there.
 #[tokio::test]
 async fn a_leader_is_elected_on_slow_disks() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;

@@ -39,7 +39,8 @@ const FUNCTIONS: &str = r#"refused() { local code=0; "${@:3}" &> said || code=$?
     has_one_pod() { [ "$(kubectl get pods -A -l "app=$1" --field-selector status.phase!=Failed -o name | wc -l)" = 1 ]; }"#;
 
 pub(crate) enum Step {
-    /// Runs the commands of a page. The second field selects a part by its anchors, or is empty.
+    /// Runs the commands of a page. The second field is `#FROM..TO` to select the part between two headings, or is
+    /// empty for the whole page.
     Follow(&'static str, &'static str),
     /// Runs a script, which is the second field. The first is the statement that the script checks.
     Check(&'static str, &'static str),
@@ -56,7 +57,8 @@ async fn run(count: u8, steps: &[Step]) -> Result<()> {
     follow_steps(&hosts, steps).await
 }
 
-/// Runs the steps in order. The administrator's host must have the packages in `target/dist`.
+/// Runs the steps in order. The simulated administrator's host, on which the scripts run, must have the packages in
+/// `target/dist`.
 pub(crate) async fn follow_steps(hosts: &Hosts, steps: &[Step]) -> Result<()> {
     hosts.run(PREPARE).await?;
 

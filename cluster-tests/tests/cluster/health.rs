@@ -232,7 +232,8 @@ async fn no_command_relies_on_a_voter_that_only_answers_heartbeats() -> Result<(
     let large = json!({"metadata": {"name": "large"}, "data": {"k": "x".repeat(100_000)}});
     cluster.admin(leader)?.post(CONFIG_MAPS, &large).await?.expect(201)?;
 
-    // The first command runs before the voter `behind` has noticed that it lags behind the leader's log.
+    // The voter `behind` gets heartbeats, but not the large entry. The first command runs before that voter has noticed
+    // that it lags behind the leader's log.
     let cli = cli(&cluster, &[leader]);
     for command in [format!("demote {good}"), format!("remove {good}"), format!("transfer-leadership {behind}")] {
         let refusal = cli.run(&format!("operator raft {command} --yes")).await.err().context("it was accepted")?;
@@ -257,8 +258,8 @@ async fn a_reverted_replica_saves_its_state_and_refuses_connections_until_its_re
     let data = cluster.replica(1)?.data_dir.clone();
     std::fs::write(data.join("log/REVERTED"), "by a test")?;
 
-    // The marker file says that the replica's data was reverted to an older copy. An offline command then moves the
-    // Raft log to `damaged-log`, and the operator deletes that directory.
+    // The marker file `REVERTED` says that the replica's data was reverted to an older copy. An offline command then
+    // moves the Raft log to `damaged-log`, and the operator deletes that directory.
     cluster.operator(&["recover", "collect", "--data-dir", &data.to_string_lossy()]).await?;
     std::fs::remove_dir_all(data.join("damaged-log"))?;
 

@@ -254,8 +254,9 @@ async fn the_first_key_of_a_lone_replica_is_replaced_for_good() -> Result<()> {
     ensure!(fs::metadata(dir.join("root.key"))?.permissions().mode() & 0o777 == 0o600);
     wait_for_export_alarm(&admin, false).await?;
 
-    // The replica logs this line at each start, after it has stored the first objects, which its file `bootstrap.json`
-    // names. Wait for the line, to check that this step does not bring back the revoked key.
+    // At each start, the replica logs `admin key: in` after it has stored the control plane's first objects, among them
+    // the first admin key from its file `bootstrap.json`. Wait for that line, to check that this step does not bring
+    // back the revoked key.
     let starts = || anyhow::Ok(read("lone.log")?.matches("admin key: in").count());
     let lone = lone.restart(&[])?;
     until("the first objects are checked", || async { (starts()? == 2).then_some(()).context("not yet") }).await?;
@@ -275,7 +276,8 @@ async fn the_first_key_of_a_lone_replica_is_replaced_for_good() -> Result<()> {
     }
     ensure!(log_in(&client(&restored, &token)?).await? == 401, "it may have been used since the backup");
 
-    // A new admin key is set as the manual describes for lost keys. This is the SHA-256 of `abc`.
+    // A new admin key is set as the manual describes for lost keys. The new key is `abc`, and the value below is its
+    // SHA-256.
     let mut bootstrap: Value = serde_json::from_str(&read("saved/bootstrap.json")?)?;
     bootstrap["admin_key_sha256"] = json!("ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
     fs::write(dir.join("saved/bootstrap.json"), bootstrap.to_string())?;
@@ -316,8 +318,8 @@ async fn use_private_keys(cluster: &Cluster) -> Result<()> {
     cli.run("kubeconfig --user ada").await.map(drop)
 }
 
-/// Removes all earlier root keys from the key file of replica 1, restarts the replica, and returns the current root
-/// key.
+/// Removes all earlier root keys from the file `root.key` of replica 1, restarts the replica, and returns the current
+/// root key.
 async fn remove_old_keys(cluster: &mut Cluster) -> Result<String> {
     cluster.kill(1).await?;
     let [ring, identity] = ["root.key", "identity"].map(|name| cluster.manifest().replicas[0].data_dir.join(name));

@@ -37,7 +37,7 @@ const KILLED: Fault =
 const HUNG: Fault =
     Fault { name: "hung", begin: "systemctl kill --signal=STOP quiltd", end: "systemctl kill --signal=CONT quiltd" };
 
-/// The replica's clients still reach it, so it has to refuse them.
+/// Cuts a replica off from the other replicas. Its clients still reach it, so it has to refuse them.
 const CUT_OFF: Fault = Fault {
     name: "cut off from the other replicas",
     begin: "nft 'add table cut; add chain cut in { type filter hook input priority 0; };
@@ -52,7 +52,8 @@ const UNPLUGGED: Fault = Fault {
     end: "nft delete table cut",
 };
 
-/// The faults, and the least duration of each fault, of the stop of all replicas, and of the time after that stop.
+/// The faults of a run, and three minimum durations: of each fault (`fault`), of the stop of all replicas
+/// (`full_stop`), and of the wait after they are back (`afterwards`).
 struct Plan {
     faults: &'static [Fault],
     fault: Duration,
@@ -68,7 +69,8 @@ async fn nginx_is_served_while_replicas_fail() -> Result<()> {
     run(&Plan { faults, fault: Duration::ZERO, full_stop, afterwards: Duration::ZERO }).await
 }
 
-/// Each fault and each period of the plan outlasts the time after which a silent kubelet's node is not ready.
+/// Each of the plan's durations is longer than the time after which a node is marked as not ready when its kubelet is
+/// silent.
 #[tokio::test]
 #[ignore = "takes a quarter of an hour; needs root, nodes"]
 async fn nginx_is_served_through_long_outages() -> Result<()> {

@@ -125,8 +125,8 @@ async fn users_log_in_with_oidc() -> Result<()> {
     Ok(())
 }
 
-/// Logs in to the console as the user `ada`, after three attempts that must fail. Returns a client of another replica
-/// with her session token.
+/// Logs in to the console as the user `ada`, after three attempts that must fail. Returns a client with her session
+/// token, for another replica than the one at which she logged in.
 async fn log_in_to_console(cluster: &Cluster, fetch_code: impl AsyncFn(&str) -> Result<Value>) -> Result<Client> {
     cluster.wait_for_features().await?;
     let page = cluster.admin(1)?.with(Credential::None);

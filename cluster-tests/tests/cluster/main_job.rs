@@ -1,5 +1,5 @@
-//! Tests the main use of the product: kubectl and clients of the Quilt API run real workloads on agents, even when the
-//! leader dies.
+//! Tests the main use of the product: kubectl and clients of the Quilt API (quiltd's own REST API) run real workloads
+//! on agents, even when the leader dies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -224,8 +224,10 @@ async fn kubectl_runs_a_deployment() -> Result<()> {
     Ok(())
 }
 
-/// Takes the main steps of the Quilt API, each through another replica: it creates a cluster, a join token, nodes and a
-/// workload, reports the placements, drains a node and deletes everything.
+/// Takes the main steps of the Quilt API, each through another replica.
+///
+/// The test creates a cluster, a join token, nodes and a workload. Acting as the nodes, it reports that the workload's
+/// *placements* (its Pods) run. It then drains a node and deletes everything.
 #[tokio::test]
 async fn quilt_runs_a_workload() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;

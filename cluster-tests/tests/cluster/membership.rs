@@ -121,8 +121,11 @@ async fn an_operator_changes_the_voters() -> Result<()> {
     Ok(())
 }
 
-/// A data directory of another control plane cannot join, and continues to serve its own. A replica that has joined may
-/// keep its flags, even if the token is used up and its file deleted.
+/// A replica with the data directory of another control plane cannot join, and can still serve that other control
+/// plane.
+///
+/// A replica that has joined may restart with the flags that it joined with, even if the token is used up and the
+/// token's file is deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_used_directory_cannot_join_another_control_plane() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
@@ -199,7 +202,7 @@ async fn a_replica_runs_without_its_log_file() -> Result<()> {
 
     lone.wait_ready().await?;
     ensure!(lone.process.is_alive(), "it has ended");
-    // The admin key could not be printed, so it stays in its file.
+    // The new admin key must be in its file, although the replica could not print anything.
     until("the key is kept", || async { Ok(std::fs::metadata(lone.data_dir.join("admin.key")).map(drop)?) }).await
 }
 

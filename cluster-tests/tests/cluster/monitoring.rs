@@ -141,8 +141,8 @@ async fn replicas_count_what_happens_under_the_names_of_the_manual() -> Result<(
 fn check_names(scraped: &str) -> Result<()> {
     let reference = read_page(REFERENCE)?;
     let mut documented = find_all(r"(?m)^\| `(\w+ (?:gauge|counter|histogram)) ", &reference.replace("` | ", " "))?;
-    // Leave out two metrics that a unit test covers: the first appears only after ten minutes, and the second needs a
-    // login service.
+    // Leave out two metrics that a unit test covers: the first appears only after ten minutes, and the second needs an
+    // external service for logins.
     documented.retain(|name| !name.starts_with("quiltd_scan_last_pass") && !name.starts_with("quiltd_login_service"));
     let served = find_all("# TYPE (.*)", scraped)?;
     ensure!(served == documented, "{:?}", served.symmetric_difference(&documented).collect::<Vec<_>>());

@@ -1,5 +1,7 @@
-//! Tests that no tenant can stop another tenant on any route of the API. *Offenders* are tenants that overload the
-//! routes while a quiet tenant works.
+//! Tests that no tenant can stop another tenant on any route of the API.
+//!
+//! *Offenders* are tenants that overload the routes while a quiet tenant works. A *case* is a request that they send to
+//! one route.
 
 use anyhow::Result;
 use cluster_tests::neighbours::{self, Plan};

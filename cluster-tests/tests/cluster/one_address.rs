@@ -147,8 +147,8 @@ async fn survive(cluster: &mut Cluster, fault: Fault, victim: u16, route: &str) 
     std::fs::write(user.home.join("api.key"), &cluster.manifest().api_key)?;
     user.run("quiltd cluster join-token default --token-file api.key -o jsonpath={.join_token} > join.token").await?;
     user.run("quiltd kubeconfig --failover --idle-timeout 5s > config").await?;
-    // This kubeconfig names another address of the replica, and so starts a separate `quiltd proxy`. It is first used
-    // after the failure, in a new home directory.
+    // The kubeconfig `jane` names another address of the replica, and so starts a separate `quiltd proxy`. That
+    // kubeconfig is first used after the failure, in a new home directory.
     user.run(&format!("quiltd kubeconfig --failover --idle-timeout 5s --user jane --address {route} > jane")).await?;
 
     let _agent = user.start(&format!(
@@ -188,8 +188,8 @@ async fn survive(cluster: &mut Cluster, fault: Fault, victim: u16, route: &str) 
         through_next.get(path).await?.expect(200).context("a restarted proxy knows the replicas")
     };
 
-    // Helm waits for Pods, which run only if this call's agent works: the nodes of earlier calls of this function are
-    // gone.
+    // Helm waits for Pods. These run only if the agent that was started above works, because the nodes from earlier
+    // calls of this function are gone.
     let helm = format!("{helm} shop-{name}");
     tokio::try_join!(kubectl, command_line, proxied, user.expect(&helm, "done"))?;
 

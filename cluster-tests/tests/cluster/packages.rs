@@ -14,7 +14,8 @@ use cluster_tests::pages::{self, Page};
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// Runs a script in a directory, below which `install.sh` installs, and compares all that it prints.
+/// Runs a script in `directory`, and compares all that it prints with `expected`, in which `…` matches any text.
+/// `install.sh` installs into the subdirectory `root`.
 fn expect_output(directory: &Path, script: &str, expected: &str) -> Result<()> {
     let output = Command::new("bash")
         .args(["-c", &format!("set -euo pipefail; exec 2>&1\n{script}")])
@@ -73,7 +74,8 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
     )?;
 
     let page = read_install_page()?;
-    // The page on releasing makes a key, and verifies with it.
+    // Take two blocks of commands from the manual's page on releasing: one makes a signing key, and the other verifies
+    // the signed checksums.
     let releasing = pages::read("releasing.md", include_str!("../../../docs/extend/releasing.md")).0;
     let block = |words: &str| releasing.blocks.iter().find(|block| block.text.contains(words)).context("no such block");
     expect(&block("genpkey")?.text, "")?;
@@ -125,7 +127,7 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
 }
 
 /// The program `chaos` runs on a host that has no clone of the source repository and no cargo, but has quiltd on its
-/// `PATH`. It does not use the settings of the host's own replica.
+/// `PATH`. It ignores the settings of a replica that is installed on that host.
 #[test]
 fn the_chaos_tests_run_without_a_clone() -> Result<()> {
     let directory = tempfile::tempdir()?;

@@ -1,5 +1,7 @@
-//! Tests where the Quilt API puts *placements* (the replicas of a workload) while nodes join, drain, fall silent and
-//! leave. The tests themselves send the requests of the nodes' agents.
+//! Tests where quiltd's own REST API, the Quilt API, puts *placements* (the replicas of a workload) while nodes join,
+//! drain, fall silent and leave.
+//!
+//! The tests themselves send the requests of the nodes' agents.
 
 use std::collections::BTreeSet;
 
@@ -116,7 +118,7 @@ async fn a_silent_node_loses_its_placements() -> Result<()> {
     let before = create_workload(&tenant).await?;
     wait_until_moved(&tenant, &before, &silent).await?;
 
-    // The timeout is short only while the test waits for it, so that it expires at no other step.
+    // The timeout is short only while the test waits for it, so that no node times out at another step.
     set_node_timeout(&cluster, &tenant, 5).await?;
     let live = tenant.register("live").await?;
     until("the placements have moved", || async {

@@ -2,7 +2,8 @@
 //!
 //! Each directory in `cluster-tests/projects/` is one project. `install.yaml` has the objects that install it;
 //! `objects.yaml` has the objects that its users create next, also of the kinds that the first file defines. Containers
-//! run small commands instead of their images. An update raises the version 1.0.0 in both files.
+//! run small commands instead of their images. To update a project, the test replaces its version, `1.0.0`, by `1.1.0`
+//! in both files.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +24,7 @@ struct Project {
 }
 
 impl Project {
-    /// Returns the text of a file with this version in it. Not every project has both files.
+    /// Returns the text of a file, with `version` as the project's version. Returns `None` if the file is missing.
     fn manifest(&self, file: &str, version: &str) -> Result<Option<String>> {
         let path = self.directory.join(file);
         if !path.exists() {

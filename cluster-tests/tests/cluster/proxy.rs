@@ -1,4 +1,5 @@
-//! Tests the TCP proxy that injects network faults: each fault, as both ends of a connection see it.
+//! Tests the TCP proxy that injects network faults: each fault, as both ends of a connection see it. A *link* is one
+//! direction between two places, such as from a client to a replica.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -71,7 +72,7 @@ async fn is_silent(from: &mut TcpStream) -> bool {
     tokio::time::timeout(SILENCE, from.read(&mut [0])).await.is_err()
 }
 
-/// Bytes pass unchanged in both directions, and so does the end of one direction.
+/// Bytes pass unchanged in both directions, and so does the end of the stream in one direction.
 #[tokio::test]
 async fn passes() -> Result<()> {
     let line = ProxiedListener::new().await?;

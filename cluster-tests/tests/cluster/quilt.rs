@@ -162,8 +162,10 @@ async fn join(tenant: &Tenant, token: &Credential, name: String) -> Result<[Stri
     Ok([registered, node.state().await?])
 }
 
-/// Nodes that join take work from their first heartbeat on, even if the leader has led for longer than the node
-/// timeout.
+/// Nodes that join take work from their first heartbeat on.
+///
+/// That holds even if the leader has led for longer than the *node timeout*, after which a node without heartbeats is
+/// not ready.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_work_from_their_first_heartbeat() -> Result<()> {
     const NODES: usize = 12;
@@ -198,8 +200,10 @@ async fn nodes_work_from_their_first_heartbeat() -> Result<()> {
     Ok(())
 }
 
-/// A node that joins later gets its share of a workload on request. The placements move one after the other and keep
-/// their ids. The tenant uses a token, each time through the next replica.
+/// A node that joins later gets its share of a workload when the tenant posts to `rebalance`.
+///
+/// The placements move one after the other and keep their ids. The tenant authenticates with a token instead of an API
+/// key, and sends each request to the next replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_workload_is_spread_over_a_node_that_joins_later() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;

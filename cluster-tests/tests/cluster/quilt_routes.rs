@@ -1,5 +1,7 @@
-//! Tests every route of the Quilt API while leaders are killed. Two tasks walk through the routes again and again, and
-//! send each request to another replica than the one before. One pass through all routes is called a *way*.
+//! Tests every route of the Quilt API, quiltd's own REST API, while leaders are killed.
+//!
+//! Two tasks walk through the routes again and again, and send each request to another replica than the one before. One
+//! pass through all routes is called a *way*. A *placement* is one replica of a workload, on a node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use cluster_tests::tenant::{Tenant, registration};
 use cluster_tests::wait::until;
 use serde_json::json;
 
-/// The number of passes that the tasks complete together before a kill. Twice as many follow it.
+/// The number of passes that the tasks complete together before the leader is killed. Twice as many follow the kill.
 const WAYS: u64 = 4;
 
 /// A task that walks through all routes.

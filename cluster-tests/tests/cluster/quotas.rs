@@ -13,8 +13,8 @@ fn pod(labels: &Value) -> Value {
     json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": "x"}]}})
 }
 
-/// Clients of all replicas and a controller create Pods at the same time: as many succeed as the quota permits. When some
-/// are deleted, others take their place.
+/// Clients of all replicas and a controller create Pods at the same time: as many succeed as the quota permits. When
+/// some are deleted, others take their place.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quota_is_shared_by_all_writers() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;

@@ -35,7 +35,7 @@ enum Mode {
 struct Proxy {
     tls: TlsAcceptor,
     mode: watch::Sender<Mode>,
-    /// How many requests for the list of Pods have arrived.
+    /// How many polls have arrived. A *poll* is the agent's long-polling request for the list of its Pods.
     polls: watch::Sender<u32>,
 }
 
@@ -196,7 +196,7 @@ async fn no_answer_of_a_proxy_stops_a_pod() -> Result<()> {
     modes.push(Mode::ReplaceToken(connect(&cluster)?, None));
     modes.push(Mode::ReplaceToken(connect(&cluster)?, Some("qn_other")));
     for (index, mode) in modes.into_iter().enumerate() {
-        // The fault meets first the running agent, and then a restarted agent.
+        // The proxy misbehaves first towards the running agent, and then towards a restarted agent.
         node.switch_to(mode.clone(), 1).await.with_context(|| format!("mode {index}"))?;
         node.agent.stop(LIMIT).await?;
         node.agent.start()?;

@@ -1,5 +1,5 @@
 //! Runs the scripts in `cluster-tests/conformance/`, which check the behaviours that Kubernetes has added to its
-//! conformance suite since 1.20.
+//! conformance suite since Kubernetes 1.20.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! The agent, its containerd or both are killed at a random moment while Pods start, and again while they end. No Pod may
+//! Kills the agent, its containerd or both at a random moment while Pods start, and again while they end. No Pod may
 //! run twice, and afterwards the host has to be as it was.
 
 use anyhow::{Context, Result, ensure};
@@ -29,8 +29,8 @@ const INVENTORY: &str = r#"
     # The agent's own ports change with each start, and it renews the elements that say that it serves the API and DNS.
     nft list ruleset | sed -E '/ (10.244.0.1|10.96.0.1|10.96.0.10) expires /d; s/[0-9]{5}/PORT/g'"#;
 
-/// Returns the Pods. Each has a network policy, a host port and a volume in memory, which all need their own set-up and
-/// removal.
+/// Returns the manifest of the Pods. Each Pod has a network policy, a host port and a volume in memory, which all need
+/// their own set-up and removal.
 fn manifest() -> String {
     let pods = (0..PODS).map(|n| {
         let main = json!({"name": "main", "image": "nginx:1.21", "command": ["sleep", format!("100{n}")],

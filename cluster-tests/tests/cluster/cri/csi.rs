@@ -1,5 +1,5 @@
-//! Checks the volumes of a CSI driver on host-1. The driver is the example `csi_driver`, in a Pod. Scripts stand in for
-//! its external attacher and resizer.
+//! Checks the volumes of a CSI driver on host-1. The driver is this crate's example program `csi_driver`, in a Pod.
+//! Scripts stand in for CSI's external attacher and resizer.
 
 use anyhow::{Context, Result};
 use cluster_tests::binary;

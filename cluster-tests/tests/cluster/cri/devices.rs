@@ -1,5 +1,7 @@
-//! Checks the agent's support for device plugins. The test itself serves a plugin at the sockets of host-1. The plugin
-//! has the devices `a`, `b` and `c`, and prefers the last that is available.
+//! Checks the agent's support for device plugins.
+//!
+//! The test itself serves a plugin at a socket in host-1's directory of device plugins. The plugin has the devices `a`,
+//! `b` and `c`, and prefers the last that is available.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -43,7 +45,7 @@ END
 struct Plugin {
     /// The IDs of the unhealthy devices. The stream of `ListAndWatch` ends when the sender is dropped.
     broken: watch::Receiver<&'static str>,
-    /// The devices of each container that was about to start.
+    /// The IDs of the devices in each call of `PreStartContainer`, joined with commas.
     prepared: Arc<Mutex<Vec<String>>>,
 }
 

@@ -62,7 +62,8 @@ END
 kubectl wait --for=condition=Available apiservice/v1.example.com apiservice/v1beta1.external.metrics.k8s.io --timeout=3m"#;
 
 const REFUSAL: &str = r#"admission webhook "validate.example.com" denied the request: not this image"#;
-/// The user, client certificate and header that nginx reports for a request to the aggregated API.
+/// What nginx reports about a request to the aggregated API: the user, whether the client certificate is valid, that
+/// certificate's subject, and the `Authorization` header, which must be empty.
 const VISITOR: &str = "quilt:admin SUCCESS CN=front-proxy-client []";
 
 /// Scripts, each with the output that it must print.

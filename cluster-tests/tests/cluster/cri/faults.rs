@@ -63,9 +63,9 @@ END
 
 /// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 10] = [
-    // With containerd 1, a container that cannot reach the shim of its sandbox gets a shim of its own, which this
-    // script provokes. With containerd 2 such a container would not start, so the script only restarts the container.
-    // The last check verifies that this container has survived.
+    // With containerd 1, a container that cannot reach the shim process of its sandbox gets a shim of its own, which
+    // this script provokes. With containerd 2 such a container would not start, so the script only restarts the
+    // container. The last check verifies that this container has survived.
     (
         r#"id=$(get pod/shim '.status.containerStatuses[0].containerID') own=0
         if [[ $(get node/host-2 .status.nodeInfo.containerRuntimeVersion) = containerd://1.* ]]; then
@@ -118,7 +118,8 @@ const CHECKS: [(&str, &str); 10] = [
         kubectl exec web -- touch /tmp/unready; expect 'true false' serving; kubectl exec web -- touch /tmp/end || true",
         "true true",
     ),
-    // A foreign firewall that drops forwarded packets is reported.
+    // Another program's firewall that drops forwarded packets is reported in a condition, an Event and a taint of the
+    // node.
     (
         r#"on 1 "nft 'add table ip other; add chain ip other forward { type filter hook forward priority 0; policy drop; }'"
         on 1 systemctl restart quiltd-agent
@@ -127,7 +128,7 @@ const CHECKS: [(&str, &str); 10] = [
         expect '*network-unavailable*' get node/host-1 .spec.taints; on 1 nft delete table ip other"#,
         "",
     ),
-    // A clone of host-2 is refused.
+    // host-3 gets a copy of the files of host-2's agent, and so claims to be the same node. Its agent is refused.
     (
         "on 2 tar -cf - --exclude containerd --exclude 'pods/*' /etc/quilt-agent /etc/systemd/system/quiltd-agent.service \
             /var/lib/quilt-agent 2> /dev/null | ssh root@10.0.0.3 tar -xf - -C /

@@ -1,5 +1,7 @@
-//! Checks the features of Pods that `cargo xtask compare --node` cannot compare with a kubelet: features that the
-//! kubelet's release or runtime lacks, and features that need several Pods or the node itself.
+//! Checks the features of Pods that `cargo xtask compare --node` cannot check.
+//!
+//! That command runs the same Pods on an upstream kubelet and on an agent, and compares the results. It cannot cover
+//! features that this kubelet's release or runtime lacks, or that need several Pods or the node itself.
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
@@ -35,7 +37,8 @@ kubectl patch node host-2 --subresource status --type merge -p '{"status": {"cap
 
 /// Scripts, each with the output that it must print.
 const CHECKS: [(&str, &str); 11] = [
-    // A client replaces all annotations of a Pod that the scheduler has placed.
+    // A client replaces all annotations of a Pod that the scheduler has placed. The scheduler's annotation
+    // `quilt.sh/replica-index` stays.
     (
         r#"kubectl create deployment stuck --image nginx:1.21 --replicas 0 > /dev/null
         kubectl patch deployment stuck -p '{"spec": {"replicas": 1, "template": {"spec": {"terminationGracePeriodSeconds": 0}}}}' > /dev/null

@@ -5,7 +5,8 @@ use anyhow::{Context, Result};
 use cluster_tests::hosts::Hosts;
 use serde_json::{Value, json};
 
-/// `answer COMMAND…` prints the Pod that answers, `refused` or `dropped`. `expect TEXT COMMAND…` waits for that output.
+/// Shell functions for all scripts. `answer COMMAND…` prints the name of the Pod that answers, `refused` or `dropped`.
+/// `expect TEXT COMMAND…` waits until the command prints the text.
 const FUNCTIONS: &str = r#"
     kubectl() { command kubectl --namespace network "$@"; }
     get() { kubectl get "$1" -o "jsonpath={$2}"; }

@@ -124,7 +124,8 @@ async fn start_clients(hosts: &Hosts) -> Result<()> {
     await_answers(hosts).await.map(drop)
 }
 
-/// Waits until each client got ten more answers, and fails if a request has failed so far. Returns the Pods that answered.
+/// Waits until each client got ten more answers, and fails if a request has failed so far. Returns the Pods that
+/// answered.
 async fn await_answers(hosts: &Hosts) -> Result<Vec<Vec<String>>> {
     let mut all = Vec::new();
     for (n, file) in CLIENTS {

@@ -1,5 +1,5 @@
-//! Checks, with real containers, volumes as a user without root sees them, eviction, GPUs, and what a node reports
-//! about itself.
+//! Checks these features with real containers: volumes as a user without root sees them, eviction, GPUs, and what a
+//! node reports about itself.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
@@ -214,8 +214,8 @@ async fn check_host_volumes(hosts: &Hosts) -> Result<()> {
     expect_output(hosts, &in_pod(script), "2775:2000\nregular empty file\nRead-only").await?;
     expect_output(hosts, &in_pod("id -G | xargs -n 1 | grep 000"), "2000\n3000").await?;
 
-    // runc clears `noexec` on a read-only mount, and since its release 1.2 on every mount. So only runc 1.1 is expected
-    // to enforce the option.
+    // runc clears `noexec` on a read-only mount, and since runc 1.2 on every mount. So only runc 1.1 is expected to
+    // enforce the option.
     let is_kept = hosts.run_on(1, "runc --version").await?.starts_with("runc version 1.1.");
     if is_kept {
         expect_output(hosts, &in_pod("/noexec/true 2>&1 | grep -o denied"), "denied").await?;
@@ -262,7 +262,9 @@ async fn check_removal(hosts: &Hosts) -> Result<()> {
 }
 
 /// Checks that the Pod `tool`, which is older than the volumes, finds their files at the kubelet's paths, as Velero
-/// does. If the agent cannot provide these paths, a new Pod still runs.
+/// does.
+///
+/// It also checks that a new Pod still runs if the agent cannot provide these paths.
 async fn check_kubelet_paths(hosts: &Hosts, uid: &str, volume: &str) -> Result<()> {
     let files = format!("*/scratch/a */memory/c */settings/mode */login/key */{volume}/mount/d");
     let script = format!("{KUBECTL} exec tool -- sh -c 'cd /host_pods/{uid}/volumes; ls {files}' | cut -d '~' -f 2");

@@ -20,8 +20,8 @@ const START: &str = r#"start() {
     until grep -qsx ready dev.log; do kill -0 $dev || { cat dev.log; exit 1; }; sleep 0.1; done
 }"#;
 
-/// Makes a host like a laptop: Docker has closed the firewall, the resolver is on loopback, and the registry has no
-/// route to the agents.
+/// Makes a host like a laptop: the firewall drops forwarded packets, as it does with Docker, and the DNS resolver is on
+/// loopback. Only that resolver knows the name of the image registry.
 const LAPTOP: &str = r#"iptables-nft -P FORWARD DROP
     echo nameserver 127.0.0.53 > /etc/resolv.conf
     echo 'mirrors: {docker.io: {endpoint: ["http://mirror.test:5000"]}}' > registries.yaml
@@ -62,7 +62,7 @@ const FAILOVER_OUTPUT: &str = r#"Switched to context "replica-…".
     HTTP/1.1 200 OK
 "#;
 
-/// Returns the README's example with containers, adapted to hosts, and with a failover at its end.
+/// Returns the README's example with containers, adapted to the simulated hosts, and with a failover at its end.
 pub(crate) fn load_readme_with_failover() -> Result<Page> {
     let mut page = rules::on_hosts(pages::load(README)?);
     page.blocks.push(Block { text: FAILOVER.into(), output: Some(FAILOVER_OUTPUT.into()), ..Block::default() });

@@ -94,13 +94,13 @@ async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Dura
     let mut alerts = Alerts { prometheus, limit, fired: BTreeSet::new() };
     alerts.wait_for(&all.iter().map(String::as_str).collect::<Vec<_>>(), "inactive").await?;
 
-    // Only the unchanged rules must never have fired so far. Rules with shortened durations also fire when a busy host
-    // stalls for a moment.
+    // No alert may have fired so far. This is checked only with the unchanged rules, because rules with shortened
+    // durations also fire when a busy host stalls for a moment.
     let fired = alerts.prometheus.query(r#"last_over_time(ALERTS{alertstate="firing"}[1h])"#).await?;
     ensure!(fired.is_empty() || rules != RULES, "without a fault: {fired:?}");
 
-    // Create this PersistentVolumeClaim early, since its backup is overdue only after a minute. The changes of the
-    // leader below must not delay its alerts.
+    // Create this PersistentVolumeClaim early, since its backup is overdue only after a minute. The leadership
+    // transfers below must not delay the claim's alerts.
     let claim_alerts = ["QuiltdVolumeBackupsOverdue", "QuiltdVolumeBackupsUnverified"];
     create_claim_without_backups(&admin).await?;
 
@@ -202,8 +202,10 @@ async fn keep_writing(client: Client) {
     }
 }
 
-/// Creates a claim that asks for backups and never gets one: its volume has another driver, and reports damaged
-/// backups.
+/// Creates a claim that asks for backups and never gets one: its volume belongs to a CSI driver, whose volumes quiltd
+/// does not back up.
+///
+/// An annotation of the volume also reports damaged backups.
 async fn create_claim_without_backups(admin: &Client) -> Result<()> {
     let modes = json!(["ReadWriteOnce"]);
     let size = json!({"storage": "1Mi"});
@@ -220,7 +222,8 @@ async fn create_claim_without_backups(admin: &Client) -> Result<()> {
     admin.post("/api/v1/namespaces/default/persistentvolumeclaims", &claim).await?.expect(201).map(drop)
 }
 
-/// Checks that every replica's status names the claim without backups, and that `status --wait` does not wait for it.
+/// Checks that every replica's status names the claim without backups, and that `quiltd status --wait` succeeds in
+/// spite of that alarm.
 async fn check_status_at_risk(cluster: &Cluster) -> Result<()> {
     for id in cluster.ids() {
         let cli = Cli::of(cluster, id)?;
@@ -250,7 +253,7 @@ async fn check_dashboard(prometheus: &Prometheus) -> Result<()> {
     Ok(())
 }
 
-/// Checks that, while disks are slow, the log says that a write has waited for them.
+/// Checks that, while disks are slow, the log says that a write has waited for the disks.
 async fn check_slow_request(cluster: &Cluster) -> Result<()> {
     let admin = cluster.admin(1)?;
     // Retry, because a write during an election spends its time in another stage than the disk sync.

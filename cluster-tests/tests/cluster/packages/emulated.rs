@@ -15,7 +15,7 @@ use crate::stored_data;
 fn the_readme_works_on_arm64() -> Result<()> {
     let emulator = std::env::var_os("QUILTD_EMULATOR").context("run cargo xtask dist --arch arm64 --test")?;
 
-    // The inputs are put beside the program, because the machine can read that directory.
+    // The inputs are put beside the `quiltd` binary, because the emulated machine can read that directory.
     let inputs = tempfile::tempdir_in(binary::quiltd()?.parent().context("the program is in a directory")?)?;
     stored_data::unpack("0ee09c2", &inputs.path().join("released"))?;
 

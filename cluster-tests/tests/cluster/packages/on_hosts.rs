@@ -1,5 +1,5 @@
-//! Tests the real packages on simulated hosts with a newer Debian and its systemd. `cargo xtask dist --test` runs these
-//! tests.
+//! Tests the real packages on simulated hosts that run an installed Debian with the real systemd.
+//! `cargo xtask dist --test` runs these tests.
 
 use std::process::Command;
 use std::time::Instant;
@@ -15,7 +15,8 @@ use crate::first_cluster::{THE_MOVE, TO_THREE_HOSTS, follow_steps};
 const JOURNALS: &str = r#"for host in /run/hosts/*; do
     ssh -n "${host##*/}" "journalctl --quiet --lines 25 --unit quiltd --unit quiltd-agent" | cut -c -400 || :; done"#;
 
-/// Runs a test on hosts whose administrator has the packages in `target/dist`.
+/// Runs a test on `count` simulated hosts. The administrator's host, on which scripts run, has the packages in
+/// `target/dist`.
 async fn run_on_hosts(count: u8, test: impl AsyncFnOnce(&Hosts) -> Result<()>) -> Result<()> {
     let packages = std::env::var_os("QUILTD_DIST").context("QUILTD_DIST is not set: run cargo xtask dist --test")?;
     let hosts = Hosts::start_with_systemd(count).await?;
@@ -223,8 +224,8 @@ async fn check_container(hosts: &Hosts) -> Result<()> {
     expect_on(hosts, 5, "ctr task delete quiltd", "").await
 }
 
-/// Checks the sandboxing of the units. systemd silently skips what a host does not support, so this asks the kernel
-/// too.
+/// Checks the sandboxing of the systemd units. systemd silently skips what a host does not support, so this asks the
+/// kernel too.
 #[expect(clippy::print_stdout, reason = "the ratings are a result of this test")]
 async fn check_confinement(hosts: &Hosts) -> Result<()> {
     for (n, arguments) in [(1, "quiltd --threshold 20"), (4, "quiltd-agent")] {

@@ -24,8 +24,10 @@ sql 'create database bank'
 in_pod pgbench -U postgres --initialize --quiet bank
 "#;
 
-/// Starts bank transfers, which go on until the database stops. The backup of the database's own files is erased, since
-/// a restore would prefer it to the dump.
+/// Starts pgbench's bank transfers, which go on until the database stops.
+///
+/// The database has two PersistentVolumeClaims: `data-db-0` for its own files, and `dumps-db-0` for an SQL dump. The
+/// script takes a backup of `data-db-0` and erases it again, since a restore would prefer it to the dump.
 const START_TRANSFERS: &str = r#"
 before=$(count_transfers)
 in_pod pgbench -U postgres --no-vacuum --client 4 --rate 100 --time 600 bank &> pgbench.log &
@@ -95,13 +97,15 @@ sql 'alter database wiki set session_preload_libraries = missing'
 sql 'alter database wiki reset session_preload_libraries'
 "#;
 
-/// Records the present revision and the backup that belongs to it, before later steps take further backups.
+/// Records the cluster's present revision (a `resourceVersion`) and the newest backup of the dump at that revision,
+/// before later steps take further backups.
 const MARK_POINT: &str = r#"
 newest dumps-db-0 id | cut -c -8 > fitting
 kubectl create configmap point -o 'jsonpath={.metadata.resourceVersion}' > point
 "#;
 
-/// Checks that a clone of the recorded revision gets the recorded backup, not the newest.
+/// Checks that a clone of the revision from `MARK_POINT` gets the backup recorded there, not the newest. A *clone* is a
+/// new cluster with copies of the objects, which `quiltd restore --into` creates.
 const CLONE_EARLIER_STATE: &str = r#"
 [ "$(newest dumps-db-0 id | cut -c -8)" != "$(< fitting)" ]
 for namespace in '' shop; do
@@ -112,7 +116,8 @@ for namespace in '' shop; do
 done
 "#;
 
-/// Clones the cluster with its data, joins a new host to the clone, and checks that the claim there has the dump.
+/// Clones the cluster with the data of its claims, joins a new host to the clone, and checks that the clone's claim
+/// `dumps-db-0` has the dump.
 const CLONE_WITH_DATA: &str = r#"
 quiltd restore --into copy --with-data --yes | tee cloned
 grep "claim 'shop/dumps-db-0' will begin with backup" cloned

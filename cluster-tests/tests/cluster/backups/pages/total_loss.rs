@@ -1,6 +1,8 @@
-//! Runs the manual's pages about the *rehearsal* of a restore, which starts a second copy of the control plane from
-//! its backups, and about a restore with nothing but the S3 bucket and the *root key*, which decrypts the backups. The
-//! test in `database.rs` calls `follow` as its last step, on the simulated hosts that it has set up.
+//! Runs the manual's pages about the rehearsal of a restore, and about a restore after the loss of all hosts.
+//!
+//! A *rehearsal* starts a second copy of the control plane from its backups. That copy may only read the S3 bucket with
+//! the backups. The restore has nothing but the bucket and the *root key*, which decrypts the backups. The test in
+//! `database.rs` calls `follow` as its last step, on the simulated hosts that it has set up.
 
 use anyhow::{Result, ensure};
 use cluster_tests::hosts::Hosts;
@@ -43,7 +45,7 @@ rm -rf agent cp default.key ./*.kubeconfig .cache .config .kube
 { declare -p store; declare -f sql orders; } > /run/variables
 "#;
 
-/// Checks that the restored control plane goes on taking backups, until it is made read-only.
+/// Checks that the restored control plane goes on taking backups, until its access to the bucket is made read-only.
 const USE_SUCCESSOR: &str = r#"
 [ "$(orders | xargs)" = 'lamp desk' ]
 quiltd backup volume take dumps-db-0 --namespace shop

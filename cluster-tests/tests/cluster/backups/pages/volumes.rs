@@ -34,8 +34,11 @@ describe_claim() { kubectl get pod/db-0 pvc/data-db-0 -o 'jsonpath={..metadata.u
 fails() { ! "${@:2}" > said 2>&1 && grep "$1" said || { cat said; false; }; }
 "#;
 
-/// Kills the agent during backups: first after restic has finished but before the `after-backup` command has, and then
-/// while restic uploads. It also checks pruning and the tenant's budget.
+/// Kills the agent during backups: first after restic has finished but before the `after-backup` hook has, and then
+/// while restic uploads.
+///
+/// That hook is a command in an annotation of the Pod, which the agent runs in the Pod after each backup. The script
+/// also checks pruning, and the tenant's *budget*, which limits the bytes of its backups.
 const INTERRUPT_BACKUPS: &str = r#"
 after='echo >> /data/after; [ ! -e /data/fail ] && until [ -e /data/go ]; do sleep 0.05; done'
 kubectl annotate pod db-0 volumes.quilt.sh/after-backup="$after"
@@ -114,7 +117,7 @@ await eval '[ "$(kubectl get pv -o name | wc -l) $(kubectl -n kube-system get jo
 "#;
 
 /// Checks that a new backup repairs a damaged repository: first when the claim no longer has the damaged backup's data,
-/// and then after damage that no verification has seen.
+/// and then after damage that `quiltd backup volume verify` has not yet found.
 const REPAIR_DAMAGE: &str = r#"
 damaged=$(newest id)
 on_node "head -c 1M /dev/urandom > $data/noise"
@@ -129,8 +132,10 @@ quiltd backup volume verify data-db-0
 await eval 'quiltd status | grep healthy'
 "#;
 
-/// Checks that a backup is marked as `files-changed` if files change while it is taken, and that a pause of the
-/// application for a backup ends at its time limit.
+/// Checks that a backup is marked as `files-changed` if files change while it is taken.
+///
+/// It then pauses the application with a `before-backup` hook that hangs, and checks that the backup fails and the
+/// `after-backup` hook ends the pause at the Pod's `backup-pause-limit`.
 const MARK_BACKUPS: &str = r#"
 on_node "cd $data; touch busy; (while [ -e busy ]; do date > clock; sleep 0.05; done) < /dev/null &> /dev/null &"
 take | grep 'not of one moment: files changed'
@@ -145,8 +150,8 @@ kubectl annotate pod db-0 volumes.quilt.sh/before-backup- volumes.quilt.sh/after
 take
 "#;
 
-/// Checks that backups are still listed without the repository's directory `catalog`, which release 0.4.0 did not
-/// write, and after a snapshot file was uploaded again, which changes its modification time.
+/// Checks that backups are still listed without the repository's directory `catalog`, which quiltd 0.4.0 did not write,
+/// and after a snapshot file was uploaded again, which changes its modification time.
 const FORGET_CATALOGUE: &str = r#"
 list() { quiltd backup volume list data-db-0 -o json | jq -c '[.backups[] | [.id, .volume]]'; }
 before=$(list)
@@ -160,8 +165,10 @@ curl -fsS "$first" > snapshot; curl -fsS -X DELETE "$first"; curl -fsS -T snapsh
 pub(super) const DESTROY_HOST: &str =
     r#"n=${node#host-}; ip link delete "$node"; kill -KILL "$(< /run/hosts/10.0.0.$n)"; rm /run/hosts/10.0.0.$n"#;
 
-/// Makes the next restore harder: it rotates the root key (the control plane's encryption key) after the backups, and
-/// leaves a lock of the lost node that is too young for restic to count as stale.
+/// Makes the next restore harder.
+///
+/// The script rotates the root key (the control plane's encryption key) after the backups, and leaves a lock in the
+/// repository, as the lost node might have, that is too young for restic to count as stale.
 const LOSE_NODE: &str = r#"
 quiltd operator keys rotate-root --yes
 restic check --read-data --limit-download 1 > /dev/null & checking=$!
