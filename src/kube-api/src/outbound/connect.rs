@@ -242,18 +242,21 @@ mod tests {
         assert_eq!(sent.err().as_deref(), Some("port 81: connection refused"));
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_timeout_closes_the_connection_to_a_server_that_does_not_read() {
+    #[tokio::test]
+    async fn giving_up_closes_the_connection_to_a_server_that_does_not_read() {
         // The stream reads from one pipe and writes to another, so that the test sees it close without reading the
         // request.
         let (input, mut observer) = duplex(1);
-        let (output, _unread) = duplex(1);
+        let (output, mut server) = duplex(1);
         let stream = tokio::io::join(input, output);
 
-        let sent = timeout(CONNECT_TIMEOUT, send_first(Box::new(stream), Request::new(Full::default()))).await;
-        assert!(sent.is_err());
+        // The caller gives up when the server has read one byte.
+        tokio::select! {
+            sent = send_first(Box::new(stream), Request::new(Full::default())) => panic!("the request ended: {sent:?}"),
+            first = server.read_u8() => assert_eq!(first.expect("a byte"), b'G'),
+        }
 
-        let closed = timeout(CONNECT_TIMEOUT, observer.read(&mut [0])).await.expect("the connection is closed");
+        let closed = timeout(Duration::from_secs(60), observer.read(&mut [0])).await.expect("the connection is closed");
         assert_eq!(closed.expect("the end of the pipe"), 0);
     }
 
