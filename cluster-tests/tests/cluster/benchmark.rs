@@ -62,7 +62,7 @@ fn counts_are_within_their_goals() -> Result<()> {
     let (table, written) = run("store", &arguments)?;
     for (name, most) in rows {
         let ours = read_figure(&written, name).with_context(|| table.clone())?;
-        ensure!(ours > 0.0, "{name} is {ours}, more than {most}: {table}");
+        ensure!(ours > 0.0, "{name} was not measured: {table}");
         ensure!(ours <= *most, "{name} is {ours}, more than {most}: {table}");
     }
     Ok(())

@@ -128,7 +128,7 @@ mod tests {
                 key("b", FLOWS, "prioritylevelconfigurations", "n"),
                 key("b", "", "pods", "p"),
             ],
-            vec![key("elsewhere", "", "limitranges", "l")],
+            vec![key("elsewhere", FLOWS, "flowschemas", "f")],
         ];
 
         for keys in keys {
