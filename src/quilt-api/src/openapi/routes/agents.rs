@@ -177,14 +177,14 @@ pub(super) const WAIT: Parameter = Parameter {
 
 pub(super) const TIMEOUT: Parameter = Parameter {
     name: "timeout_secs",
-    about: "Takes the place of `wait_secs`, and may be longer. Replicas of 0.3.0 ignore it.",
+    about: "Takes the place of `wait_secs`, and may be longer. Replicas of quiltd 0.3.0 ignore it.",
     is_required: false,
     schema: || json!({"type": "integer", "minimum": 0, "maximum": TIMEOUT_SECS_MAX}),
 };
 
 const MAX_BYTES: Parameter = Parameter {
     name: "max_bytes",
-    about: "The response ends before the objects exceed this size, but always has the first one. Replicas of 0.4.0 ignore it.",
+    about: "The response ends before the objects exceed this size, but always has the first one. Replicas of quiltd 0.4.0 ignore it.",
     is_required: false,
     schema: || json!({"type": "integer", "minimum": 0}),
 };
