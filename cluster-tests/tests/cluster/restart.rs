@@ -1,7 +1,8 @@
-//! Tests `quiltd operator restart`, which restarts replicas and agents one by one (a *roll*), and `quiltd operator
-//! finalize`, which lets the feature level rise after an upgrade has held it back. The *feature level* is a replicated
-//! number that switches new behaviour on. All processes are of this release; `upgrade.rs` tests these commands across
-//! two releases.
+//! Tests `quiltd operator restart`, which restarts replicas and agents one by one (a *roll*), and
+//! `quiltd operator finalize`, which lets the feature level rise after an upgrade has held it back.
+//!
+//! The *feature level* is a replicated number that switches new behaviour on. All processes are of this release;
+//! `upgrade.rs` tests these commands across two releases.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -40,7 +41,8 @@ impl Installed {
     }
 }
 
-/// Returns the backups of all replicas that were taken for this reason.
+/// Returns the backups of all replicas that were taken for `reason`, such as `restart`. The name of a backup ends with
+/// its reason.
 pub(crate) fn find_backups(cluster: &Cluster, reason: &str) -> Vec<PathBuf> {
     let replicas = cluster.manifest().replicas.iter();
     let files = replicas.flat_map(|replica| std::fs::read_dir(replica.data_dir.join("backups"))).flatten().flatten();
@@ -192,8 +194,10 @@ async fn a_hold_outlasts_restarts_until_it_is_finalized() -> Result<()> {
     Ok(())
 }
 
-/// A restart is refused while the feature level is held below 2, because at such a level replicas of the last release
-/// would follow other rules than replicas of this release.
+/// A restart is refused while the feature level is held below 2, because at such a level the replicas would disagree
+/// during the roll.
+///
+/// This release always uses the features of level 2, and replicas of the previous release would not use them yet.
 #[tokio::test]
 async fn a_hold_below_level_2_stops_a_restart_until_it_is_finalized() -> Result<()> {
     let fill = |dir: &Path| {

@@ -56,9 +56,10 @@ async fn wait_for_voters(client: &Client, expected: &[u64]) -> Result<()> {
     client.wait_until("all replicas vote", "/api/admin/status", |status| voters(status) == expected).await.map(drop)
 }
 
-/// All replicas are lost. One is restored on another address, and two join at the addresses of the lost ones. The CA,
-/// the admin key, the Secrets, a service account's token, the DNS name that all replicas share and the agent work as
-/// before.
+/// All replicas are lost. One is restored on another address, and two join at the addresses of the lost ones.
+///
+/// The CA, the admin key, the Secrets, a service account's token, the DNS name that all replicas share and the agent
+/// work as before.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]
 async fn a_backup_and_the_root_key_are_enough() -> Result<()> {
@@ -186,7 +187,7 @@ async fn another_root_key_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// Neither a backup of release 0.2.0 nor a data directory of that release has the fingerprint of the root key, so a key
+/// Neither a backup of quiltd 0.2.0 nor a data directory of that release has the fingerprint of the root key, so a key
 /// is checked by decrypting something with it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_release_0_2_is_restored() -> Result<()> {

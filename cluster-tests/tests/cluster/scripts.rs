@@ -82,8 +82,8 @@ fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Without root and sudo, `scripts/dev` and `scripts/test` exit with 2 and print one command for root to run. They
-/// install nothing.
+/// Without root, and without a sudo that needs no password, `scripts/dev` and `scripts/test` exit with 2 and print one
+/// command for root to run. They install nothing.
 #[test]
 fn an_ordinary_user_gets_one_command() -> Result<()> {
     let asks_for_a_password = r#"[ "$1" = --non-interactive ] && exit 1; echo "sudo $*" >> "$LOG""#;
@@ -109,7 +109,8 @@ fn flags(help: &str) -> BTreeSet<String> {
     words.filter(|word| word.starts_with("--") && *word != "--help").map(str::to_owned).collect()
 }
 
-/// `--help` works on an empty machine, changes nothing there, and lists the flags of quiltd.
+/// `--help` works on an empty machine, changes nothing there, and for `scripts/dev` and `scripts/chaos` lists the flags
+/// of the programs that they start.
 #[test]
 fn help_needs_no_build() -> Result<()> {
     let machine = Machine::bare()?.with("id", "echo 0")?;
@@ -169,7 +170,7 @@ fn announced_packages_are_installed() -> Result<()> {
 }
 
 /// Only root is offered the packages for containers, and only for a runtime that uses them. `scripts/dev` also starts
-/// without them.
+/// if those packages are not installed.
 #[test]
 fn containers_are_installed_for_their_runtimes() -> Result<()> {
     for (user, arguments, is_offered, is_installed) in [

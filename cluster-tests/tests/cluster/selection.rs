@@ -16,7 +16,7 @@ fn select(group: usize) -> String {
     format!("{CONFIG_MAPS}?labelSelector=group%3D{group}")
 }
 
-/// Moves every seventh object to another group, and returns the last revision.
+/// Gives every seventh object another value of the label `group`, and returns the last revision.
 async fn relabel(client: &Client, round: usize) -> Result<u64> {
     let mut revision = String::new();
     for number in (round..OBJECTS).step_by(7) {
@@ -45,7 +45,8 @@ async fn check_lists(cluster: &Cluster, earlier: u64) -> Result<()> {
     Ok(())
 }
 
-/// A follower with an index and a watch misses changes of labels, and gets a snapshot instead. Then it restarts.
+/// A follower with an index of labels and an open watch misses changes of labels, and gets a Raft snapshot instead.
+/// Then the follower restarts.
 #[tokio::test(flavor = "multi_thread")]
 async fn selectors_hold_after_a_snapshot_and_a_restart() -> Result<()> {
     let arguments = vec!["--log-keep=64KiB".to_owned()];

@@ -34,7 +34,8 @@ subjects: [{kind: ServiceAccount, name: counter, namespace: default}]
 
 const COUNTER: &str = "/api/v1/namespaces/default/configmaps/counter";
 
-/// Waits until replica `id` shows that the program has counted beyond `more_than`, and returns the count.
+/// Waits until replica `id` shows that the count exceeds `more_than`, and returns the count. The program in the Pod
+/// keeps raising this count in the ConfigMap `counter`.
 async fn wait_for_count(cluster: &Cluster, id: u16, more_than: u64) -> Result<u64> {
     let count = |map: &Value| text(&map["data"]["count"]).parse::<u64>().unwrap_or(0);
     let what = format!("the program counts beyond {more_than}");

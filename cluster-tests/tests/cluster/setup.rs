@@ -1,16 +1,21 @@
-//! Tests `quiltd setup`, `quiltd login` and configuration files. The scripts run like the manual's pages, on stand-in
-//! hosts that are directories (`../hosts/N`). `packages/on_hosts.rs` tests these commands under the real systemd.
+//! Tests `quiltd setup`, `quiltd login` and configuration files.
+//!
+//! Each test is a shell script, which runs in the same harness as the code blocks of the manual. There `ssh` and
+//! `systemctl` are simulated, and the host 10.0.0.N is the directory `../hosts/N`. `packages/on_hosts.rs` tests these
+//! commands under the real systemd.
 
 use anyhow::Result;
 use cluster_tests::{pages, reader};
 
-/// `refused CODE TEXT COMMAND…` expects that exit code, and the text in the error.
+/// Defines the shell function `refused CODE TEXT COMMAND…`, which runs `COMMAND`, and expects the exit code `CODE` and
+/// `TEXT` in its standard error.
 const REFUSED: &str = r#"refused() {
     local code=0; "${@:3}" 2> error || code=$?
     cat error; [ $code = "$1" ]; grep -qF -- "$2" error
 }"#;
 
-/// Sets up a replica on host 1, and keeps the tokens that it prints in `$tokens`.
+/// Sets up a replica on host 1, and keeps in `$tokens` the tokens that the installer prints, with which other hosts
+/// join or log in.
 const FIRST_REPLICA: &str = "tokens=$(ssh -n root@10.0.0.1 sh dist/install.sh server)";
 
 async fn run(scripts: &[&str]) -> Result<()> {

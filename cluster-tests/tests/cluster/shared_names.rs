@@ -34,7 +34,8 @@ pub(crate) async fn wait_for_name(ca: &Path, address: &str, name: &str, accepted
     .await
 }
 
-/// A running replica gets a name and loses it again. A replica that joins has the name from its first answer on.
+/// A shared name is added to the certificate of a running replica, and removed again. A replica that joins has the name
+/// in its first certificate.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]
 async fn a_name_is_set_and_removed() -> Result<()> {
@@ -84,8 +85,8 @@ async fn a_name_is_set_and_removed() -> Result<()> {
     Ok(())
 }
 
-/// A name from `init --name` is stored in the state, and so reaches a replica that is restored from a backup. A name
-/// from `server --name` applies at every start, and only to that replica.
+/// A name from `init --name` is stored in the replicated state, and so reaches a replica that is restored from a
+/// backup. A name from `server --name` applies at every start, and only to that replica.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]
 async fn the_names_of_init_are_shared() -> Result<()> {

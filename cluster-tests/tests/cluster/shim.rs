@@ -58,7 +58,8 @@ enum Sync {
     No,
 }
 
-/// A power cut leaves what was synced of each file, also of a renamed one, and all of a file that existed before.
+/// A power cut leaves what was synced of each file, also of a renamed one, and all of a file that existed before the
+/// shim was set up.
 #[test]
 fn a_power_cut_drops_what_was_not_synced() -> Result<()> {
     let bench = ShimmedDirectory::new()?;
@@ -78,7 +79,7 @@ fn a_power_cut_drops_what_was_not_synced() -> Result<()> {
     Ok(())
 }
 
-/// A torn file keeps everything that was synced and a part of the rest.
+/// After a power cut with `Tail::Torn`, a file keeps everything that was synced and a part of the rest.
 #[test]
 fn a_torn_write_keeps_what_was_synced() -> Result<()> {
     let bench = ShimmedDirectory::new()?;
@@ -200,7 +201,7 @@ fn the_shim_can_be_detected() -> Result<()> {
     loaded
 }
 
-/// Only the chosen calls hang, and they return when the shim is healed.
+/// Only the chosen calls hang, and they return when `Shim::heal` ends the fault.
 #[tokio::test]
 async fn calls_hang() -> Result<()> {
     let read = "dd if=data/before of=/dev/null status=none".to_owned();

@@ -1,6 +1,7 @@
-//! Tests that this release serves the data that each earlier release has left on disk. `cluster-tests/fixtures/`
-//! has the archived data directories and backups of the release with that commit, and JSON files with the answers to
-//! expect from them.
+//! Tests that this release serves the data that each earlier release has left on disk.
+//!
+//! `cluster-tests/fixtures/` has a directory for each release of quiltd, which is named after the release's commit. It
+//! has the archived data directories and backups of that release, and JSON files with the answers to expect from them.
 //!
 //! The *feature level* is the version of the commands and formats in use. It rises once all replicas support a higher
 //! one, unless an operator *holds* it back.
@@ -137,8 +138,10 @@ pub(crate) async fn wait_for_level(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Three replicas of this release serve all objects in the data of release 0.1. Writes work, the feature level rises,
-/// and the default roles get their rules. Quotas, which had no effect in that release, apply now.
+/// Three replicas of this release serve all objects in the data of quiltd 0.1. Writes work, the feature level rises,
+/// and the default roles get their rules.
+///
+/// Quotas, which had no effect in that release, apply now.
 #[tokio::test]
 async fn data_of_release_0_1_is_served() -> Result<()> {
     let expected: BTreeMap<String, Value> =
@@ -192,11 +195,11 @@ struct Expected {
 #[serde(deny_unknown_fields)]
 struct StoredCredential {
     token: Option<String>,
-    /// The header in which the token is sent. Only the tokens of nodes have one.
+    /// The header in which the token is sent. Only the tokens of nodes have this field; the others are bearer tokens.
     header: Option<String>,
     /// A client certificate with its key.
     pem: Option<String>,
-    /// When it expires, in seconds since 1970.
+    /// When the credential expires, in seconds since 1970.
     ends: Option<u64>,
 }
 
@@ -210,7 +213,7 @@ impl StoredCredential {
     }
 }
 
-/// A request and its answer, or a command.
+/// One check: an HTTP request with its expected answer, or a command of `quiltd`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Check {
@@ -337,8 +340,9 @@ async fn check_answers(file: &Path, count: usize, replicas: &[&str], ca: &str) -
 }
 
 /// Starts a cluster on the data that `fill` unpacks, and checks that objects, credentials, field managers, allocations
-/// and running workloads are as they were. Unless the data holds its feature level, this first waits until the level
-/// has risen.
+/// and running workloads are as they were.
+///
+/// This first waits until the feature level has risen, unless `is_held` says that the level is held back in this data.
 async fn check_data(fill: fn(&Path) -> Result<()>, expected: &Path, count: usize, is_held: bool) -> Result<()> {
     let shape = Shape { replicas: 3, agents: 1 };
     let cluster = Cluster::launch(Plan { shape, fill: Some(fill), ..Plan::default() }).await?;
@@ -427,8 +431,9 @@ async fn a_backup_of_release_0_4_is_restored() -> Result<()> {
     check_backup("a88c1f7", 149).await
 }
 
-/// An add-on that release 0.4 has applied is not applied again. That release's backup of a PersistentVolumeClaim can be
-/// restored, and a further backup can be taken.
+/// An add-on (a manifest that quiltd applies itself) that quiltd 0.4 has applied is not applied again.
+///
+/// That release's backup of a PersistentVolumeClaim can be restored, and a further backup can be taken.
 #[tokio::test]
 #[ignore = "needs nodes"]
 async fn add_ons_and_volume_backups_of_release_0_4_are_used() -> Result<()> {

@@ -84,8 +84,10 @@ fn check_has_no_secrets(name: &str, text: &str, secrets: &[String]) -> Result<()
     Ok(())
 }
 
-/// At the most verbose level that can be set at run time, neither the archive nor the log has a secret. If `--log`
-/// turns on the details of a library, here `h2::codec`, these lines go to the log but not into the archive.
+/// At the most verbose level that can be set at run time, neither the archive nor the log has a secret.
+///
+/// If `--log` turns on the debug lines of a library, here `h2::codec`, these lines go to the log but not into the
+/// archive.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs kubectl"]
 async fn the_archive_has_no_secrets() -> Result<()> {
@@ -162,7 +164,7 @@ async fn both_commands_work_without_a_leader() -> Result<()> {
         ensure!(archive[&format!("replica-2/{name}")].contains(text), "{name} lacks {text}");
     }
 
-    // A new level replaces the earlier one, and ends by itself.
+    // A new temporary log level replaces the earlier one, and ends after the time in `--for`.
     cli.run("operator log-level quilt_raft=trace --for 1s --replica 2").await?;
     cluster.process(2)?.wait_for_output("the temporary log level has ended").await?;
 

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout};
 
-/// Returns the command line with the key of the tenant that owns the cluster `default`.
+/// Returns a runner of `quiltd` commands that uses the key of the tenant that owns the cluster `default`.
 fn tenant(cluster: &Cluster, replica: u16) -> Result<Cli> {
     Ok(Cli::of(cluster, replica)?.with_key(&Path::new(&cluster.manifest().ca).with_file_name("api.key")))
 }
@@ -97,7 +97,7 @@ async fn a_dry_run_counts_and_deletes_nothing() -> Result<()> {
     Ok(())
 }
 
-/// The commands work after `. DIR/env` of `quiltd dev` without any options.
+/// The commands need no options in a shell that has sourced the file `env`, which `quiltd dev` writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_environment_of_dev_is_enough() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
@@ -121,7 +121,7 @@ async fn failures_say_what_to_do() -> Result<()> {
     cli.is_refused("workload create web --memory 5 -- x", 2, "invalid value '5'", "").await?;
     cli.is_refused("workload update web", 2, "nothing to change", "add what to change").await?;
 
-    // A command that ends is not a running workload, and the error has the reason.
+    // `--wait` fails if the workload's process exits, and the error has the reason.
     let ends = "workload create ends --wait -- sh -c exit${IFS}3";
     let (_, error) = cli.exits(ends, 1).await?;
     ensure!(error.contains("error: placement ends/0 on node 'node-1' has "), "{error}");

@@ -1,5 +1,5 @@
-//! Tests that keys expire and silent nodes are noticed on time, whatever happens to the replicas and their clocks.
-//! *Cluster time* is the replicated clock of the control plane.
+//! Tests that keys expire and nodes without heartbeats are noticed on time, whatever happens to the replicas and their
+//! clocks. *Cluster time* is the replicated clock of the control plane.
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::binary;

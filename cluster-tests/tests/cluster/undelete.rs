@@ -11,7 +11,10 @@ use cluster_tests::wait::{LIMIT, until};
 const NETWORK: &str = "--pod-cidr 10.42.0.0/16 --node-cidr-prefix 24";
 
 /// When its tenant is deleted, the agent stops as if its node had been removed. After the undelete it resumes as the
-/// same node. The new leader also deletes a cluster whose time to live has ended.
+/// same node.
+///
+/// The leader is killed between the deletion and the undelete. The new leader also deletes a cluster whose time to live
+/// has ended.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_runs_again_under_another_leader() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -79,7 +82,8 @@ async fn a_tenant_runs_again_under_another_leader() -> Result<()> {
     Ok(())
 }
 
-/// A name can stand for several clusters, and `--now` never guesses which of them is meant.
+/// Deleted clusters are kept for an undelete, so several clusters can have the same name. `cluster delete --now`, which
+/// deletes for good, never guesses which of them is meant.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_of_deleted_clusters_are_resolved() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;

@@ -1,5 +1,5 @@
-//! Tests the commands that bring objects back from the history or from files: `quiltd undo`, `quiltd restore` and
-//! `quiltd cluster export`.
+//! Tests the commands that bring objects back from files or from the history of their changes: `quiltd undo`,
+//! `quiltd restore` and `quiltd cluster export`.
 
 mod backups;
 mod clones;
@@ -40,8 +40,8 @@ fn shop(id: &str) -> String {
     format!("/clusters/{id}/api/v1/namespaces/shop")
 }
 
-/// Creates a tenant with the cluster `prod`, and in it the namespace `shop` with a ConfigMap and a Secret. Returns the
-/// tenant's command line and the cluster's ID.
+/// Creates a tenant with the cluster `prod`, and in it the namespace `shop` with a ConfigMap and a Secret. Returns a
+/// `Cli` with the tenant's key, and the cluster's ID.
 async fn create_tenant(cluster: &Cluster, name: &str) -> Result<(Cli, String)> {
     let cli = Cli::of(cluster, 1)?;
     let admin = cluster.admin(1)?;

@@ -40,7 +40,7 @@ impl MixedCluster {
         self.cluster.ids().into_iter().filter(|id| !self.upgraded.contains(id)).collect()
     }
 
-    /// Restarts a replica as this build.
+    /// Restarts a replica with the program that `build` names: that of the earlier release or that of this release.
     async fn restart_as(&mut self, id: u16, build: Build) -> Result<()> {
         self.cluster.stop(id, STOP_LIMIT).await?;
         self.cluster.restart_as(id, build)?;
@@ -79,7 +79,7 @@ impl MixedCluster {
     }
 
     /// Waits until all replicas have the same state. A replica that met an unknown command would have stopped or have
-    /// another hash.
+    /// another hash of its state.
     async fn wait_for_same_state(&self) -> Result<()> {
         until("all replicas hold the same state", || self.cluster.check_same_state()).await
     }
@@ -88,7 +88,8 @@ impl MixedCluster {
         Ok(std::fs::read_to_string(self.cluster.replica(id)?.data_dir.join("identity"))?)
     }
 
-    /// Checks that no replica has raised its feature level, and that the upgraded replicas report who holds it back.
+    /// Checks that no replica has raised its feature level, and that the upgraded replicas report which replicas of the
+    /// earlier release keep the level from rising.
     async fn is_held_back(&self) -> Result<()> {
         let older = json!(if self.level < LEVEL { self.older() } else { Vec::new() });
 
@@ -118,7 +119,7 @@ impl MixedCluster {
 }
 
 /// Checks that Pods that controllers create after the upgrade get a token for the API, even if the leader has led since
-/// before it.
+/// before the upgrade was complete.
 async fn check_new_pods_have_tokens(admin: &Client) -> Result<()> {
     let labels = json!({"app": "late"});
     let template =
@@ -131,7 +132,7 @@ async fn check_new_pods_have_tokens(admin: &Client) -> Result<()> {
     admin.wait_until("a new Pod has a token", &format!("{PODS}?labelSelector=app%3Dlate"), has_token).await.map(drop)
 }
 
-/// Checks that the history that the earlier release has written can be restored.
+/// Checks that an object can be restored from the history of changes that the earlier release has recorded.
 async fn check_earlier_history(admin: &Client) -> Result<()> {
     let name = "before-through-1";
     admin.delete(&format!("{CONFIG_MAPS}/{name}")).await?.expect(200)?;
@@ -185,10 +186,12 @@ async fn identify_owned_pods(admin: &Client) -> Result<Vec<Value>> {
     Ok(items(&pods).map(|pod| pod["metadata"]["uid"].clone()).collect())
 }
 
-/// A rolling upgrade from an earlier release. After each step both releases lead in turn under writes through every
-/// replica, and one replica is downgraded and upgraded again. Nothing that the earlier release does not know is written
-/// before its last replica is replaced. Then the feature level rises, all data is there, and the earlier release
-/// refuses the data. If both releases have the same level, the earlier one still serves the data.
+/// A rolling upgrade from an earlier release.
+///
+/// As long as both releases run, they lead in turn after each upgraded replica, and objects are written through every
+/// replica. The first replica is also downgraded and upgraded again. Nothing that the earlier release does not know is
+/// written before its last replica is replaced. Then the feature level rises, all data is there, and the earlier
+/// release refuses the data. If both releases have the same level, the earlier one still serves the data.
 #[tokio::test]
 #[ignore = "cargo xtask upgrade builds the earlier release and runs this"]
 async fn replicas_are_upgraded_one_by_one() -> Result<()> {
@@ -291,7 +294,7 @@ async fn write_until_done(clients: &[Client], writer: usize, is_done: &Cell<bool
     Ok(count)
 }
 
-/// Runs the block of the page about upgrades that contains `words`, and returns its output.
+/// Runs the first code block of `docs/operate/upgrading.md` that contains `words`, and returns its output.
 async fn type_block(cluster: &Cluster, words: &str) -> Result<String> {
     let (page, _) = pages::read("upgrading.md", include_str!("../../../docs/operate/upgrading.md"));
     let block = page.blocks.iter().find(|block| block.text.contains(words)).context("the page has no such block")?;
@@ -369,8 +372,8 @@ async fn follow_manual(cluster: &Cluster, installed: &Installed, previous: &Path
     check_release(cluster, &current, LEVEL).await
 }
 
-/// Follows the manual under four writers that never pause: an upgrade that holds the feature level, a downgrade, a
-/// second upgrade, and `finalize`.
+/// Follows the manual while four clients write without a pause: an upgrade that keeps the feature level from rising, a
+/// downgrade, a second upgrade, and `finalize`, which lets the level rise.
 #[tokio::test]
 #[ignore = "cargo xtask upgrade builds the earlier release and runs this"]
 async fn an_upgrade_by_the_manual_fails_no_request() -> Result<()> {

@@ -1,5 +1,5 @@
-//! Tests local volumes: a StatefulSet keeps its data while its Pods come and go, and the data is deleted with its
-//! volume.
+//! Tests local volumes, which are directories on a node: a StatefulSet keeps its data while its Pods come and go, and
+//! the data is deleted with its volume.
 
 mod agents;
 mod model;

@@ -1,4 +1,4 @@
-//! The cache for downloads and for the RocksDB library, which all clones share.
+//! The cache for downloads and for the RocksDB library, which all clones of the repository share.
 
 use std::env::var_os;
 use std::fs::File;

@@ -1,5 +1,5 @@
-//! Provides the RocksDB library to the build script of `quilt-storage` and to `xtask`, so that plain cargo and the scripts
-//! link the same one. Begin with [`rocksdb`].
+//! Provides the RocksDB library to the build script of `quilt-storage` and to `xtask`, so that plain cargo and the
+//! scripts link the same library. Begin with [`rocksdb`].
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stderr, reason = "steps that take minutes report their progress")]
 

@@ -4,7 +4,8 @@
 use std::fs::read_to_string;
 use std::path::Path;
 
-/// Returns the number of CPUs that the cgroup allows, or fewer if the memory does not hold as many jobs of this size.
+/// Returns the number of CPUs that the cgroup allows, or fewer if the memory does not hold as many jobs of
+/// `bytes_per_job` each.
 pub fn count_jobs(bytes_per_job: u64) -> usize {
     fit_jobs(count_cpus(), read_available(), bytes_per_job)
 }
@@ -19,7 +20,7 @@ pub(crate) fn fit_jobs(wanted: usize, available: Option<u64>, bytes_per_job: u64
     fitting.map_or(wanted, |fitting| fitting.clamp(1, wanted))
 }
 
-/// Returns the bytes that the children of this process can use.
+/// Returns how many bytes of memory the children of this process can use.
 pub(crate) fn read_available() -> Option<u64> {
     read_available_below(Path::new("/"))
 }

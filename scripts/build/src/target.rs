@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::command::run;
 
-/// The architectures that have packages, as Debian and OCI name them.
+/// The architectures for which quiltd is packaged, each with its name in Debian and OCI.
 const PACKAGED: [(&str, Target); 2] = [("amd64", Target("x86_64")), ("arm64", Target::ARM64)];
 
 /// An architecture, as `uname -m` names it.

@@ -1,4 +1,5 @@
-//! `cargo xtask advisories`: looks for dependencies with known vulnerabilities, with cargo-deny and the RustSec database.
+//! `cargo xtask advisories`: looks for dependencies with known vulnerabilities, using cargo-deny and the RustSec
+//! database.
 
 use std::process::Command;
 

@@ -1,4 +1,5 @@
-//! `cargo xtask bench`: builds quiltd and the benchmark, finds what it is compared with, and runs the benchmark.
+//! `cargo xtask bench`: builds quiltd and the benchmark, finds the programs that quiltd is compared with, such as etcd,
+//! and runs the benchmark.
 
 use std::env::var_os;
 use std::ffi::{OsStr, OsString};
@@ -29,7 +30,8 @@ pub(crate) enum Bench {
     Node(Args),
     /// A quiet tenant alone, and beside four tenants that send slow, huge and frequent requests to every route.
     Neighbours(Args),
-    /// Two hours of churn on three replicas, whose memory, descriptors, disk and idle CPU time must level off.
+    /// Two hours of creating and deleting objects on three replicas, whose memory, file descriptors, disk and idle CPU
+    /// time must level off.
     Churn(Args),
 }
 

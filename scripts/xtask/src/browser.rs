@@ -1,5 +1,6 @@
-//! Unpacks Debian's Chromium with its libraries and fonts into the cache, for the tests of the web console. It needs no
-//! root and is the same on Ubuntu, whose own Chromium is a snap that cannot read the files of a test.
+//! Unpacks Debian's Chromium with its libraries and fonts into the cache, for the tests of the web console.
+//!
+//! This needs no root, and works on Ubuntu too, whose own Chromium is a snap that cannot read the files of a test.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Builds the test programs, and asks them for their tests and for what each test needs.
+//! Builds the test programs, and asks them for their tests and for the programs and privileges that each test needs.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

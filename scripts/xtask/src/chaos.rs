@@ -1,4 +1,5 @@
-//! `cargo xtask chaos`: builds quiltd and the chaos tests, and runs them.
+//! `cargo xtask chaos`: builds quiltd and the chaos tests, and runs those tests, which inject faults while clients use
+//! quiltd.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;

@@ -33,13 +33,13 @@ pub(crate) struct Args {
     /// Run every check and test.
     #[arg(long, group = "form")]
     all: bool,
-    /// Run what takes hours: these parts, or all of them.
+    /// Run the nightly checks, which take hours: these parts, or all of them.
     #[arg(long, group = "form", num_args = 0.., value_name = "PART")]
     nightly: Option<Vec<nightly::Part>>,
-    /// Add the suites and lints for what has changed since this commit. By default since the upstream branch.
+    /// Add the tests and lints for what has changed since this commit. By default since the upstream branch.
     #[arg(long, group = "form", value_name = "COMMIT")]
     since: Option<String>,
-    /// Run the long forms of tests instead of the tests.
+    /// Run the long forms of tests, which take too long for --all, instead of the ordinary tests.
     #[arg(long, conflicts_with_all = ["all", "nightly", "since"])]
     long: bool,
     /// Fail if this machine cannot run a test or a lint, as CI does.
@@ -149,8 +149,8 @@ impl<'a> Run<'a> {
     fn run_tests(&mut self, runner: &Runner<'_>, tests: Vec<Test>, selection: &Selection<'_>) -> Result<Verdict> {
         let mut selected: Vec<_> =
             tests.into_iter().filter_map(|test| Some((selection.demand(&test)?, test))).collect();
-        // Sort the requested tests first. They may start large downloads, which the tests that run only if that takes
-        // no large download (`Demand::IfAtHand`) can then use too.
+        // Sort the requested tests first, since they may start large downloads. The other tests (`Demand::IfAtHand`)
+        // start no large download themselves, but can run if an earlier test has started the one that they need.
         selected.sort_by_key(|(demand, _)| Reverse(*demand));
         ensure!(!selected.is_empty(), "no test has such a name; --long selects among the long forms");
 

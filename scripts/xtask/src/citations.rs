@@ -29,8 +29,8 @@ impl Citations<'_> {
         errors
     }
 
-    /// Whether a cited path exists. A page may be cited by its file name alone, and a decision as
-    /// `docs/decisions/0007`.
+    /// Whether a cited path exists. A Markdown page may be cited by its file name alone, and a decision record by its
+    /// number, as in `docs/decisions/0007`.
     fn exists(&self, path: &str) -> bool {
         let number = path.strip_prefix("docs/decisions/").and_then(|number| number.parse().ok());
         number.is_some_and(|number| self.has_decision(number))

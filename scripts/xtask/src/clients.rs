@@ -1,4 +1,5 @@
-//! Installs clients of the Kubernetes API that are not written in Rust, for the tests: in the cache, not on the system.
+//! Installs clients of the Kubernetes API that are not written in Rust, for the tests. They go into xtask's cache of
+//! downloads, not onto the system.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -18,8 +18,8 @@ use crate::{nodes, runner};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The program e2e.test of a release of Kubernetes, or its directory, which has ginkgo too. Without it, our own tests of
-    /// the behaviours that came after 1.20 run.
+    /// The program e2e.test of a release of Kubernetes, or its directory, which has ginkgo too. Without this flag,
+    /// quiltd's own tests of the behaviours added after Kubernetes 1.20 run.
     #[arg(long, value_name = "PATH")]
     suite: Option<PathBuf>,
     /// The tests whose name matches this regular expression.
@@ -28,7 +28,7 @@ pub(crate) struct Args {
     /// How many tests run at a time.
     #[arg(long, default_value_t = 8, value_name = "N", requires = "suite")]
     parallel: u32,
-    /// Kill the leader every so many seconds. It starts again at once.
+    /// Kill the leader every so many seconds. The killed replica starts again at once.
     #[arg(long, value_name = "SECONDS", requires = "suite", value_parser = clap::value_parser!(u64).range(1..))]
     kill_leader: Option<u64>,
     /// Test this program instead of building one.

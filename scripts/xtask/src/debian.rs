@@ -1,5 +1,5 @@
-//! Downloads programs from a newer Debian and unpacks them into the cache. Nothing is installed, and the package lists
-//! of the system do not change.
+//! Downloads programs from a release of Debian, which may be newer than the system, and unpacks them into the cache.
+//! Nothing is installed, and the package lists of the system do not change.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -18,7 +18,7 @@ pub(crate) struct Args {
     arguments: Vec<OsString>,
 }
 
-/// Replaces this process by `quiltd dev`, so that it receives signals.
+/// Replaces this process by `quiltd dev`, so that signals reach `quiltd dev` directly.
 pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     let binary = workspace.locate_built("quiltd");
 
@@ -52,7 +52,7 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     Err(error).with_context(|| format!("cannot start {}", binary.display()))
 }
 
-/// Links the binary to `target/ci/quiltd`, where scripts that were written for release 0.4.0 expect it.
+/// Links the binary to `target/ci/quiltd`, where scripts that were written for quiltd 0.4.0 expect it.
 fn link(workspace: &Workspace, binary: &Path) -> Result<()> {
     let link = workspace.workspace_root.join("target/ci/quiltd");
     if std::fs::read_link(&link).is_ok_and(|target| target == binary) {

@@ -113,7 +113,8 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("quiltd", &["quilt-host", "quilt-server", "quilt-cli"]),
     // The cluster tests run quiltd as a separate process. Only a benchmark calls the scheduler directly.
     ("cluster-tests", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft", "quilt-scheduler", TEST_SUPPORT]),
-    // The sources of quilt-raft with a simulated host, and the simulation (`docs/decisions/0022`).
+    // `quilt-raft-simulated` compiles the sources of `quilt-raft` with a simulated host, and `simulation` runs them
+    // (`docs/decisions/0022`).
     ("quilt-raft-simulated", &["quilt-proto", "quilt-shares", "quilt-state", "quilt-storage", TEST_SUPPORT]),
     ("simulation", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft-simulated", TEST_SUPPORT]),
     (

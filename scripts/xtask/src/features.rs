@@ -17,8 +17,8 @@ pub(crate) const PACKAGE: &str = "--package=quilt-features";
 /// Optional features that `./scripts/test --all` checks and tests too.
 pub(crate) const OPTIONAL: &str = "--features=xtask/kinds";
 
-/// Crates that need not depend on [`CRATE`]: they have no tests of their own, or no dependencies. Through `quilt-build`
-/// the features would reach all build scripts.
+/// Crates that need not depend on [`CRATE`]: they have no tests of their own, or no dependencies. `quilt-build` is
+/// exempt because through it the features would reach all build scripts.
 const WITHOUT: [&str; 5] = [CRATE, "quilt-build", "base2histogram", "cluster-tests-shim", "quilt-raft-simulated"];
 
 pub(crate) fn check(workspace: &Workspace) -> Result<Vec<String>> {

@@ -1,4 +1,5 @@
-//! `cargo xtask fuzz`: runs the targets of `cluster-tests/fuzz` under libFuzzer, then the property tests with a new seed.
+//! `cargo xtask fuzz`: runs the targets of `cluster-tests/fuzz` under libFuzzer, then the property tests with a new
+//! random seed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,7 +18,7 @@ const PROPERTIES: &str = "properties";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The time that the targets share.
+    /// The time for fuzzing, which is divided among the targets.
     #[arg(long, default_value_t = 10)]
     minutes: usize,
     /// Run one target on this input only.

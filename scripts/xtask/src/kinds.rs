@@ -1,4 +1,4 @@
-//! The arguments of `cargo xtask gen kinds`.
+//! The arguments of `cargo xtask gen kinds`, which generates quiltd's table of the kinds of the Kubernetes API.
 //!
 //! The generator needs a library for proto files, which takes time to compile. It is therefore an optional feature,
 //! `kinds`, so that the first `./scripts/dev` is faster.

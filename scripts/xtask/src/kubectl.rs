@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use crate::debian;
 
-/// The oldest supported minor version of kubectl 1.
+/// The minor version of the oldest supported kubectl: the `N` of 1.N.
 const MINOR_MIN: u64 = 32;
 
 /// The variable with the path of the kubectl for the tests.

@@ -91,7 +91,7 @@ enum Command {
     Chaos(chaos::Args),
     /// Send the same requests to kube-apiserver and to quiltd, and print where the answers differ.
     Compare(compare::Args),
-    /// Run Kubernetes' conformance suite, or our own tests of its later behaviours.
+    /// Run Kubernetes' conformance suite, or quiltd's own tests of the behaviours added after Kubernetes 1.20.
     Conformance(conformance::Args),
     /// Run the tests of nodes in virtual machines with cgroup v2, systemd and containerd 2.
     Vm(vm::Args),

@@ -1,4 +1,5 @@
-//! What tests and lints need beyond the compilers, whether this [`Machine`] has it, and what was not run for lack of it.
+//! Finds out whether this [`Machine`] has the programs and privileges that tests and lints need beyond the compilers,
+//! and reports what was not run for lack of them.
 //!
 //! A test names its needs as in `#[ignore = "needs root, nodes"]`, so plain `cargo test` leaves it out and says why.
 
@@ -162,7 +163,8 @@ impl<'a> Machine<'a> {
         Self { workspace, on_lack, is_met: BTreeMap::new(), variables: Vec::new() }
     }
 
-    /// Meets the needs in their order, and returns the first that is lacking.
+    /// Meets the needs in their order, with downloads where necessary, and returns the first that is lacking. With
+    /// `OnLack::Fail`, a lacking need is an error instead.
     pub(crate) fn provide(&mut self, needs: &[Need], demand: Demand) -> Result<Option<Lack>> {
         let may_download = demand == Demand::Requested || self.on_lack == OnLack::Fail;
 

@@ -21,17 +21,17 @@ pub(crate) enum Part {
     Newcomer,
     /// The rolling upgrade from the last release.
     Upgrade,
-    /// The long forms of tests, with further fixed seeds.
+    /// The variants of tests that take too long for --all, with further fixed seeds.
     Long,
     /// The simulation with new seeds.
     Simulation,
-    /// Every chaos scenario with a new seed, also those with the last release.
+    /// Every scenario of fault injection with a new seed, also those that run replicas of the last release.
     Chaos,
-    /// Two hours of churn, in which what the replicas use must level off.
+    /// Two hours of creating and deleting objects, in which the replicas' use of memory, disk and CPU must level off.
     Churn,
     /// The fuzzers, and the property tests with a new seed.
     Fuzz,
-    /// The instructions of the benchmark's rows, compared with the recorded counts.
+    /// The CPU instructions that each measurement of the benchmark takes, compared with the recorded counts.
     Instructions,
     /// The packages, on hosts with systemd.
     Packages,

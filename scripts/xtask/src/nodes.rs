@@ -1,6 +1,7 @@
-//! Builds the root file system of the *test hosts*, the simulated machines on which tests run agents and kubelets: a
-//! small Debian with containerd and nginx, and the node programs of Kubernetes from conda-forge. The file system is
-//! kept in the cache. Building it needs no root, and installs nothing on the system.
+//! Builds the root file system of the *test hosts*, the simulated machines on which tests run agents and kubelets.
+//!
+//! It is a small Debian with containerd and nginx, and the node programs of Kubernetes from conda-forge. The file
+//! system is kept in the cache. Building it needs no root, and installs nothing on the system.
 
 use std::path::PathBuf;
 

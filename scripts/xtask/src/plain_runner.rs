@@ -83,7 +83,8 @@ impl PlainRunner<'_> {
 
     /// Returns whether the test has passed.
     fn run_test(&self, test: &Test, log: &Path) -> Result<bool> {
-        // These timeouts equal the longest ones in `.config/nextest.toml`.
+        // These timeouts equal the longest ones that `.config/nextest.toml` has for long variants of tests and for the
+        // other tests.
         let limit = if test.is_long { "60m" } else { "15m" };
         let output = File::create(log).with_context(|| format!("cannot create {}", log.display()))?;
 

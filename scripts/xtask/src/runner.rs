@@ -1,4 +1,5 @@
-//! [`Runner`]: lints, builds and runs the tests, all with one profile and one set of features, so that nothing is built twice.
+//! [`Runner`]: lints, builds and runs the tests, all with one profile and one set of features, so that no crate is
+//! built twice.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, IsTerminal};
@@ -163,7 +164,8 @@ impl<'a> Runner<'a> {
         self.workspace.target_directory.join("test-times.jsonl")
     }
 
-    /// Returns the file for notes of passing tests, such as that a chaos run was inconclusive and had to be repeated.
+    /// Returns the file for notes of passing tests, such as that a run with injected faults was inconclusive and had to
+    /// be repeated.
     fn notes(&self) -> PathBuf {
         self.workspace.target_directory.join("test-notes.txt")
     }

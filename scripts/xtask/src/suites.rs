@@ -26,8 +26,10 @@ struct Suite {
     paths: &'static str,
 }
 
-/// When `.config/nextest.toml` runs the costly tests of a suite. The load differs between the phases, and so can the speed of a
-/// virtual machine. So only suites of the same phase can be compared.
+/// The part of a run in which nextest starts the costly tests of a suite, as `.config/nextest.toml` orders them.
+///
+/// The load differs between the phases, and so can the speed of a virtual machine. So only the times of suites of the
+/// same phase can be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     /// Tests run one or two at a time.
@@ -39,7 +41,7 @@ enum Phase {
 /// The program of the *cluster tests*, which start quiltd as real processes.
 pub(crate) const CLUSTER: &str = "cluster-tests::cluster";
 
-/// The paths of suites that `./scripts/test` always runs.
+/// The value of `Suite::paths` for the cheap suites, which `./scripts/test` runs whatever has changed.
 const ALWAYS: &str = "";
 
 /// A test belongs to the first suite that names it.
@@ -202,7 +204,8 @@ const PAGES: &[(&str, &str)] = &[
     ("docs/operate/undo.md", "undo::the_page_*"),
 ];
 
-/// A suite fails the gate when it takes this many times its budget.
+/// A suite fails the gate when it takes more than this many times its budget. On a slow machine the budget is first
+/// scaled up, see `check_times`.
 const EXCESS_MAX: f64 = 1.5;
 
 /// Ignored tests that `--long` runs only if they are named: tools, and tests that other tasks of xtask run.

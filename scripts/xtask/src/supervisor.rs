@@ -1,6 +1,7 @@
-//! `xtask run-test`, through which each test is started, with or without nextest. It hides the downloaded programs,
-//! such as kubectl, that the test has not declared in its `#[ignore = "needs …"]`, records the test's time, and fails
-//! the test if any of its threads or async tasks has panicked.
+//! `xtask run-test`, through which each test is started, with or without nextest.
+//!
+//! It hides the downloaded programs, such as kubectl, that the test has not declared in its `#[ignore = "needs …"]`,
+//! records the test's time, and fails the test if any of its threads or async tasks has panicked.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -16,7 +17,8 @@ use crate::needs::{Download, Need};
 use crate::timing::{self, Timing};
 use crate::workspace::matches;
 
-/// The environment variable with a program that runs each test.
+/// The environment variable that names an optional wrapper program, which gets each test's command line as its
+/// arguments and runs it.
 pub(crate) const WRAPPER: &str = "QUILTD_TEST_WRAPPER";
 
 /// The environment variable with the file of [`write_declarations`].
@@ -40,7 +42,7 @@ const END_OF_OUTPUT: &[u8] = b"\0end of the test\n";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Gets one line of JSON for each test.
+    /// The file to which the test's times are appended, as one line of JSON.
     record: PathBuf,
     program: PathBuf,
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]

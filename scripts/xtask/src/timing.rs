@@ -86,9 +86,10 @@ fn add_up_tree(processes: &[Process], id: u32, read: &mut impl FnMut(u32) -> Opt
     own + children.map(|child| add_up_tree(processes, child.id, read)).sum::<f64>()
 }
 
-/// Runs a program, and samples the CPU time of its descendants. Returns its status and the highest sample. Sampling is
-/// needed because some descendants end together with a simulated host or a shell. No process waits for them, so their
-/// time is added to no parent.
+/// Runs a program, and samples the CPU time of its descendants. Returns its status and the highest sample.
+///
+/// Sampling is needed because some descendants end together with a simulated host or a shell. No process waits for
+/// them, so their time is added to no parent.
 fn run_sampled(command: &mut Command) -> std::io::Result<(ExitStatus, f64)> {
     let mut child = command.spawn()?;
     let id = child.id();

@@ -12,7 +12,7 @@ use crate::runner::check;
 use crate::workspace::Workspace;
 use crate::{rocksdb, runner};
 
-/// The commit of the last release, 0.4.0.
+/// The commit of the last release, quiltd 0.4.0.
 pub(crate) const RELEASED: &str = "a88c1f7";
 
 #[derive(Debug, clap::Args)]

@@ -13,7 +13,7 @@ use wildmatch::WildMatchPattern;
 use crate::rocksdb;
 use crate::runner::check;
 
-/// The targets that quiltd is built for. Dependencies of other targets are ignored.
+/// The platforms that quiltd is built for. Dependencies for other platforms are ignored.
 const TARGETS: [&str; 2] = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"];
 
 /// The memory that the compiler takes for one of our large crates.
@@ -126,7 +126,7 @@ impl Workspace {
         Ok(files)
     }
 
-    /// Runs a git command that has `-z`, and returns the names that it prints.
+    /// Runs a git command, and returns its output split at NUL bytes, with which `-z` separates the names of files.
     fn ask_git(&self, arguments: &[&str]) -> Result<Vec<String>> {
         let output = self.command("git").args(arguments).output().context("cannot run git")?;
         if !output.status.success() {

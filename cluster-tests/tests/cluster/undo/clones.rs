@@ -1,4 +1,5 @@
-//! Tests `quiltd restore --into`, which clones a cluster, and restores from the files of `quiltd cluster export`.
+//! Tests `quiltd restore --into`, which copies the objects of a cluster into a new cluster (a *clone*). Also tests
+//! restores from the files that `quiltd cluster export` writes.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -40,7 +41,7 @@ async fn a_clone_is_complete_or_absent() -> Result<()> {
     admin.delete(&format!("{}/secrets/web", shop(&id))).await?.expect(200)?;
     ensure!(read_shop(&admin, &text(&copy["id"])).await? == before);
 
-    // A clone that an operator makes belongs to the tenant of the original.
+    // A clone that an operator makes with the admin key belongs to the tenant of the original.
     let line = format!("restore --cluster prod -n shop --at {} --into past --yes", export["revision"]);
     let past = Cli::of(&cluster, 1)?.run(&format!("{line} -o jsonpath={{.cluster.id}}")).await?;
     ensure!(read_shop(&admin, &past).await? == before);

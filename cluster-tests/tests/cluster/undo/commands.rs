@@ -14,7 +14,8 @@ const OBJECTS: &str = r"
 {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: three}}
 ";
 
-/// The webhook has no server, and refuses every later change of the ConfigMap.
+/// A manifest that changes the ConfigMap `one`, and then adds a webhook without a server. That webhook makes every
+/// later update of a ConfigMap fail.
 const BROKEN_WEBHOOK: &str = r"
 ---
 {apiVersion: v1, kind: ConfigMap, metadata: {name: one}, data: {k: changed}}

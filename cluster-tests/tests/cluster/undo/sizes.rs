@@ -1,5 +1,5 @@
-//! Tests that the memory limit of a single request leaves room for large restores, exports and undos. Only a real
-//! replica measures that memory.
+//! Tests that the memory limit of a single request leaves room for large restores, exports and undos. These tests start
+//! a replica as a process, because only there is the memory of a request measured.
 
 use std::collections::BTreeSet;
 
@@ -76,7 +76,7 @@ fn build_deployment(number: usize) -> Value {
     })
 }
 
-/// Sends the request, and waits until the leader has finished it.
+/// Asks for a restore or an undo, which the leader runs in the background, and waits until it is done.
 async fn restore(tenant: &Tenant, request: &Value) -> Result<()> {
     let begun = tenant.next().post(&tenant.kubernetes_path(RESTORE), request).await?.expect(202)?;
     let progress = tenant.kubernetes_path(&format!("{RESTORE}?plan={}", text(&begun["id"])));

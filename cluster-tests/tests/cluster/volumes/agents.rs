@@ -10,7 +10,8 @@ use serde_json::json;
 
 pub(super) const NODES: [&str; 2] = ["node-1", "node-2"];
 
-/// Returns an agent that does not run yet. Its data is in the directory `name` of the cluster's directory.
+/// Returns the process of an agent, which serves the node `name` and does not run yet. Its data is in the directory
+/// `name` of the cluster's directory.
 pub(super) async fn prepare_agent(cluster: &Cluster, name: &str) -> Result<Process> {
     let data_dir = cluster.directory().join(name);
     let token_file = data_dir.with_extension("token");

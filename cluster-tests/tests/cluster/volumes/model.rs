@@ -1,6 +1,7 @@
-//! A model-based test of local volumes. It takes random steps on PersistentVolumeClaims, volumes and agents, and checks
-//! that no Pod starts on a directory other than the one with its claim's data, and that no bound or retained volume
-//! loses data.
+//! A model-based test of local volumes, which are directories on a node.
+//!
+//! It takes random steps on PersistentVolumeClaims, volumes and the agents that run the nodes, and checks that no Pod
+//! starts on a directory other than the one with its claim's data, and that no bound or retained volume loses data.
 //!
 //! A volume's data is one file, `token`, which contains the volume's handle (the name of its directory). Only
 //! [`Step::Await`] waits for an agent, so the other steps interrupt the agents in the middle of their work.
@@ -26,7 +27,7 @@ const DATA_MAX: usize = 4;
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
-    /// Creates a claim, and a Pod that writes its token.
+    /// Creates a claim, and a Pod that writes the file `token` into the claim's volume.
     Create,
     /// Starts an agent that is not running.
     Start,
@@ -34,7 +35,7 @@ enum Step {
     Stop,
     /// Kills an agent.
     Kill,
-    /// The host gets a new disk, and joins again under its name.
+    /// Gives a stopped agent an empty data directory, as a new disk would, and lets it join again under its name.
     ReplaceDisk,
     /// Creates a Pod that reads the token.
     Read,
@@ -43,7 +44,7 @@ enum Step {
     /// Switches the reclaim policy between `Retain` and `Delete`.
     ChangePolicy,
     DeleteClaim,
-    /// Sets `Retain`, removes `claimRef`, and binds a new claim.
+    /// Saves the volume of a deleted claim: sets `Retain`, removes `claimRef`, and binds a new claim.
     Rescue,
     /// Binds a new claim to a new volume with the same handle.
     Attach,
@@ -53,7 +54,7 @@ enum Step {
     PutBack,
 }
 
-/// Each step with its weight.
+/// Each step with its weight in the random choice.
 const STEPS: [(Step, usize); 13] = [
     (Step::Create, 4),
     (Step::Start, 3),

@@ -33,30 +33,31 @@ enum Step {
     /// Deletes the claim and its Pod, so that the StatefulSet makes an empty claim.
     DeleteClaim,
     DeleteNamespace,
-    /// Takes back the last command that has taken data from the application.
+    /// Runs `quiltd undo` for the last command that has deleted or replaced the application's data.
     Undo,
     TakeBackup,
     RestoreBackup,
     RestoreKeptVolume,
-    /// The user presses Ctrl-C while the new volume is filled.
+    /// The user presses Ctrl-C while a restore of a backup fills the new volume.
     InterruptRestore,
-    /// The agent is killed and started again while it fills the new volume.
+    /// The agent is killed and started again while it fills the new volume of a restore.
     CrashDuringRestore,
     SaveControlPlane,
-    /// The backup of the control plane catches the namespace while it is being deleted.
+    /// Deletes the application's namespace, and backs up the control plane while that deletion is under way.
     SaveDuringDeletion,
     RestoreControlPlane,
     DeleteFileInBucket,
     TruncateFileInBucket,
-    /// A file in the bucket is corrupted without a change of its size or time, and the user verifies the backups.
+    /// A file in the S3 bucket with the backups is corrupted without a change of its size or time, and the user
+    /// verifies the backups.
     DecayFileInBucket,
-    /// Leaves no room for a restore, but enough to retain the data of deleted claims.
+    /// Fills the disk until it has no room for a restore, but still enough to retain the data of deleted claims.
     NarrowDisk,
     FillDisk,
     FreeDisks,
     /// Moves the clock past the time for which deleted data is kept.
     PassWindow,
-    /// Gives the application a directory that no volume refers to.
+    /// Gives the application an *orphan*: a directory with data that no claim uses and that is not due for deletion.
     AdoptOrphan,
     RemoveOrphan,
 }
@@ -125,7 +126,7 @@ impl Model {
         })
     }
 
-    /// Takes a step if it is possible, and checks everything.
+    /// Takes a step if it is possible, and then compares the world with the ledger.
     #[expect(clippy::print_stdout, reason = "whoever reads a failed test needs its steps")]
     async fn advance(&mut self, app: App, step: Step) -> Result<()> {
         let start = Instant::now();

@@ -1,5 +1,5 @@
 //! The static library of RocksDB. Its C++ takes minutes to compile, so the library is downloaded where possible, and is
-//! kept in the cache (`docs/decisions/0010`).
+//! kept in a cache that all clones of the repository share (`docs/decisions/0010`).
 
 mod joined;
 mod prebuilt;
@@ -19,7 +19,8 @@ pub const VERSION: &str = "0.19.0+11.8.1";
 
 pub const ARCHIVE: &str = "librocksdb.a";
 
-/// The value of `ROCKSDB_LIB_DIR` in `.cargo/config.toml`.
+/// The value of `ROCKSDB_LIB_DIR` in `.cargo/config.toml`. It names no directory, and only keeps `librocksdb-sys` from
+/// compiling RocksDB itself.
 const PLACEHOLDER: &str = "provided-by-quilt-build";
 
 /// The directories into which cargo has unpacked the sources.
@@ -31,7 +32,8 @@ pub struct Sources {
     pub lz4: PathBuf,
 }
 
-/// Whether this crate has to provide the library. Otherwise the user has named one, or `librocksdb-sys` compiles its own.
+/// Whether this crate has to provide the library. Otherwise the user has named a library in `ROCKSDB_LIB_DIR`, or
+/// `librocksdb-sys` compiles its own.
 pub fn is_wanted() -> bool {
     let compiles_its_own = var_os("ROCKSDB_COMPILE").is_some_and(|value| value == "1" || value == "true");
     !compiles_its_own && var_os("ROCKSDB_LIB_DIR").is_some_and(|directory| directory == PLACEHOLDER)

@@ -1,5 +1,7 @@
-//! Merges conda-forge's RocksDB and the libraries that it refers to into one static library. A program that links this
-//! library needs no file of the cache at run time, so tests can copy the program to other hosts.
+//! Merges conda-forge's RocksDB and the libraries that it refers to into one static library.
+//!
+//! The result is kept in the build cache. A program that links it needs no file of that cache at run time, so tests can
+//! copy the program to other hosts.
 
 use std::fs::File;
 use std::path::Path;

@@ -111,7 +111,7 @@ fn describe_image(release: &Release, layer_digest: &str) -> Result<Value> {
     }))
 }
 
-/// Moves a file into the layout, and returns its path there and its descriptor.
+/// Moves a file into the directory of the OCI image layout, and returns its path there and its descriptor.
 fn store_blob(layout: &Tree, file: &Path, kind: &str) -> Result<(String, Value)> {
     let digest = compute_digest(file)?;
     let size = file.metadata()?.len();

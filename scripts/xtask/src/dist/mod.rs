@@ -1,5 +1,8 @@
-//! `cargo xtask dist`: one static program as a tarball, a Debian package and a container image (`docs/decisions/0054`),
-//! and the chaos tests in a tarball of their own. The same programs and commit give the same archives.
+//! `cargo xtask dist`: packages a statically linked quiltd as a tarball, a Debian package and a container image
+//! (`docs/decisions/0054`).
+//!
+//! The *chaos tests*, a program that injects faults into running replicas, get a tarball of their own. The same
+//! programs and commit give the same archives.
 
 mod deb;
 mod files;
@@ -50,8 +53,10 @@ pub(crate) struct Args {
     /// Sign SHA256SUMS with this private key: ECDSA or RSA, in PEM.
     #[arg(long, value_name = "FILE")]
     signing_key: Option<PathBuf>,
-    /// Then install and use them on test hosts with systemd. Needs root and debootstrap. On x86-64, the packages for
-    /// arm64 run the example of the README in an emulated machine instead, which needs only root.
+    /// Then install and use the packages on test hosts with systemd. Needs root and debootstrap.
+    ///
+    /// On x86-64, the packages for arm64 run the example of the README in an emulated machine instead, which needs only
+    /// root.
     #[arg(long)]
     test: bool,
 }

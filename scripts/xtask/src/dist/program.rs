@@ -1,5 +1,6 @@
-//! Links quiltd and the chaos tests statically. Only the final crate gets special flags, so all other crates are shared
-//! with a plain release build.
+//! Links quiltd and the chaos tests (a program that injects faults) statically.
+//!
+//! Only the final crate gets special flags, so all other crates are shared with a plain release build.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,4 +1,5 @@
-//! Writes the table of kinds as sorted lines, so that versions can be compared with diff.
+//! Writes the table that describes the kinds and types of the Kubernetes API to quiltd. Its lines are sorted, so that
+//! the tables for two versions of Kubernetes can be compared with diff.
 
 use std::fmt::Write as _;
 

@@ -59,7 +59,7 @@ struct Constant {
 pub(super) enum Resolved {
     /// Go basic type (`string`, `int32`, ...).
     Basic(String),
-    /// A struct or special type, as package and name.
+    /// A struct, or a type that is not declared in the packages that were read, as package and name.
     Named(String, String),
     /// `[]T`.
     List(Box<Resolved>),

@@ -1,5 +1,8 @@
 //! Combines the OpenAPI, Go and protobuf definitions of all types that stable kinds use, and reports where they
-//! contradict each other. "The table" is the generated table of kinds, which `quilt-objects` reads.
+//! contradict each other.
+//!
+//! A *stable* kind has a version that is neither alpha nor beta. The *overrides* are a hand-written file of exceptions
+//! and additions. "The table" is the generated table of kinds, which `quilt-objects` reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -77,7 +80,7 @@ const SPECIAL: &[(&str, &str)] = &[
 const SHARED: &[&str] =
     &["io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions", "io.k8s.apimachinery.pkg.apis.meta.v1.WatchEvent"];
 
-/// Validation rules that are part of the table.
+/// The validation rules that are copied into the table from Go comments such as `+k8s:maxLength=63`.
 const RULES: &[&str] = &[
     "format",
     "maxBytes",

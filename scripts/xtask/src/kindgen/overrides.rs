@@ -14,7 +14,7 @@ pub(super) struct Overrides {
     resources: BTreeMap<(String, String), String>,
     /// The kinds of subresources that clients connect to, such as `exec`.
     subresource_kinds: BTreeMap<String, String>,
-    /// Fields whose values are encrypted.
+    /// Fields whose values quiltd encrypts before it stores them.
     sensitive: BTreeSet<String>,
     /// Fields that may be missing in one of the sources.
     exceptions: BTreeSet<String>,
@@ -69,7 +69,8 @@ impl Overrides {
         self.exceptions.contains(field)
     }
 
-    /// Returns all resources that the file names. Each must exist in the OpenAPI document.
+    /// Returns the names of all resources and fields for which the file sets an attribute. The generator requires each
+    /// to be a resource of the OpenAPI document.
     pub(super) fn named_resources(&self) -> BTreeSet<&str> {
         self.resources.keys().map(|(resource, _)| resource.as_str()).collect()
     }

@@ -1,4 +1,5 @@
-//! Reads the field numbers, names and types of Kubernetes' protobuf messages, against which the Go tags are checked.
+//! Reads the field numbers, names and types of Kubernetes' protobuf messages, against which the struct tags of
+//! Kubernetes' Go types are checked.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};

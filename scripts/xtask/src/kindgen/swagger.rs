@@ -1,4 +1,4 @@
-//! Reads the OpenAPI v2 document: its definitions, and the resources that result from its paths.
+//! Reads Kubernetes' OpenAPI v2 document: its definitions, and the resources that result from its paths.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,6 +1,7 @@
-//! The invariants that the model-based test of the recovery of volumes checks after every step. They compare the real
-//! cluster (the *world*) with the expected state (the *ledger*). Lost data fails a check at once; every other invariant
-//! is retried until it holds.
+//! The invariants that the model-based test of the recovery of volumes checks after every step.
+//!
+//! They compare the real cluster (the *world*) with the expected state (the *ledger*). Lost data fails a check at once;
+//! every other invariant is retried until it holds.
 //!
 //! An application's data is a set of numbered files (*rows*). An *orphan* is a directory with data that no claim uses
 //! and that is not due for deletion.
@@ -24,7 +25,7 @@ impl Model {
         self.await_expiry().await?;
 
         let settled = until("the world is as the ledger says", || async {
-            // Return lost data as an error inside `Ok`, so that `until` stops retrying.
+            // Return the error about lost data inside `Ok`, so that `until` stops retrying.
             if let Err(loss) = self.check_disks() {
                 return Ok(Err(loss));
             }

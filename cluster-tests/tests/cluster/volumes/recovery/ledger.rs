@@ -1,7 +1,10 @@
-//! [`Ledger`]: the expected state in the model-based test of the recovery of volumes. It records which data has to be
-//! in which directory, derived only from the users' actions and never from the state of the control plane.
+//! [`Ledger`]: the expected state in the model-based test of the recovery of volumes.
 //!
-//! An application's data is a set of numbered files (*rows*). Each restore of the control plane begins a new *epoch*.
+//! It records which data has to be in which directory, derived only from the users' actions and never from the state of
+//! the control plane.
+//!
+//! An application's data is a set of numbered files (*rows*). Each restore of the control plane begins a new *epoch*,
+//! which *descends from* the epoch in which the restored backup was taken, and from all ancestors of that epoch.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -55,7 +58,8 @@ pub(super) struct Backup {
     pub(super) follows_damage: bool,
 }
 
-/// A command that has taken the data at `former` from an application.
+/// A user's command that has deleted or replaced an application's data, which is at `former`. `id` names the command
+/// for `quiltd undo`.
 #[derive(Debug, Clone)]
 pub(super) struct Command {
     pub(super) id: String,
@@ -116,7 +120,7 @@ impl Ledger {
         self.rows_written
     }
 
-    /// Notes that a user has taken the data from an application. Returns its place.
+    /// Notes that a user has deleted or replaced an application's data. Returns the directory of that data.
     pub(super) fn release(&mut self, app: App, now: Duration) -> Option<Place> {
         let place = self.bindings.remove(&app)?;
         self.set_deletion(&place, Some(now));

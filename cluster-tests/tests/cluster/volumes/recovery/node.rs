@@ -1,5 +1,7 @@
-//! [`Node`]: an agent with restic, whose volumes are on a small tmpfs that the test can fill. The tmpfs is mounted in a
-//! mount namespace of its own, so it disappears with the test.
+//! [`Node`]: a node whose agent makes backups with restic, and whose volumes are on a small tmpfs that the test can
+//! fill.
+//!
+//! The tmpfs is mounted in a mount namespace of its own, so it disappears with the test.
 
 use std::env::{join_paths, split_paths, var_os};
 use std::fs;
@@ -40,7 +42,7 @@ pub(super) enum Room {
 pub(super) struct Node {
     pub(super) agent: Process,
     pub(super) room: Room,
-    /// The directory of all volumes, as the test reaches it.
+    /// The directory of all volumes, as a path through `/proc` into the mount namespace of the tmpfs.
     volumes: PathBuf,
     _disk_holder: Process,
 }
@@ -128,8 +130,8 @@ impl Drop for Node {
     }
 }
 
-/// Puts restic on the agent's `PATH`, through a link in `directory`. The other programs of the test hosts are left out,
-/// since they may not run on this machine.
+/// Puts restic on the agent's `PATH`, through a link in `directory`. The other programs in `$QUILTD_NODE_PROGRAMS` are
+/// left out, since they may not run on this machine.
 fn add_restic(agent: &mut Process, directory: &Path) -> Result<()> {
     let programs = var_os("QUILTD_NODE_PROGRAMS")
         .context("this test needs restic: set QUILTD_NODE_PROGRAMS to what `cargo xtask nodes` prints")?;

@@ -1,5 +1,7 @@
-//! Writes and reads the applications' data in the model-based test of the recovery of volumes. The data consists of
-//! numbered *rows*. Each is a file of its own, so a later backup relies on the files that earlier backups have stored.
+//! Writes and reads the applications' data in the model-based test of the recovery of volumes.
+//!
+//! The data consists of numbered *rows*. Each is a file of its own, so a later backup relies on the files that earlier
+//! backups have stored.
 
 use std::collections::BTreeSet;
 use std::fs;

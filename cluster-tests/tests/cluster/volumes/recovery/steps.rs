@@ -1,6 +1,8 @@
 //! The steps of the model-based test of the recovery of volumes. Each [`Step`] acts on the real cluster (`self.world`),
-//! and notes the expected result in `self.ledger`. An *orphan* is a directory with data that no claim uses and that is
-//! not due for deletion. An application's data is a set of numbered files (*rows*).
+//! and notes the expected result in `self.ledger`.
+//!
+//! An *orphan* is a directory with data that no claim uses and that is not due for deletion. An application's data is a
+//! set of numbered files (*rows*).
 
 mod backups;
 mod restores;
@@ -51,12 +53,14 @@ impl Model {
         }
     }
 
-    /// Chooses the last candidate half of the time, as the test's fixed sequences of steps expect, and otherwise any.
+    /// Chooses the last candidate half of the time, and otherwise a random one. The last is the newest, which the
+    /// test's fixed sequences of steps are meant to act on.
     fn choose<T: Clone>(&mut self, candidates: &[T]) -> Option<T> {
         if self.rng.percent(50) { candidates.last() } else { self.rng.pick(candidates) }.cloned()
     }
 
-    /// Waits until an application runs in a directory that the ledger does not know, and notes that it must have `rows`.
+    /// Waits until an application runs in a directory that the ledger does not know, and notes that this directory must
+    /// have `rows`.
     async fn bind_new_volume(&mut self, app: App, rows: Rows) -> Result<()> {
         let place = until(&format!("{app} runs on a new volume"), || async {
             let pod = self.world.find_pod(app).await?;
@@ -70,8 +74,8 @@ impl Model {
         Ok(())
     }
 
-    /// Notes that the last command has taken the data from an application, and remembers the command for an undo if the
-    /// data still exists.
+    /// Notes that the last command has deleted or replaced an application's data, and remembers the command for an undo
+    /// if the data still exists.
     async fn release(&mut self, app: App) -> Result<()> {
         self.ledger.last_commands.remove(&app);
         let former = self.ledger.release(app, self.world.now());
@@ -126,8 +130,8 @@ impl Model {
         self.release(app).await.map(Some)
     }
 
-    /// Undoes the last command that took data from the application. That must succeed if and only if the data still
-    /// exists.
+    /// Undoes the last command that deleted or replaced the application's data. The undo must succeed if and only if
+    /// the data still exists.
     async fn undo(&mut self, app: App) -> Taken {
         let Some(Command { id, former }) = self.ledger.last_commands.remove(&app) else { return Ok(None) };
         let line = format!("undo {id} --yes");

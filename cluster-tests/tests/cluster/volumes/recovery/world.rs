@@ -87,7 +87,7 @@ impl World {
         self.cluster.passed();
     }
 
-    /// Returns the time of the control plane, since the start.
+    /// Returns the time since the start of the test, by the control plane's clock, which includes the jumps.
     pub(super) fn now(&self) -> Duration {
         self.started_at.elapsed() + self.skipped
     }
@@ -162,7 +162,8 @@ impl World {
         self.api.post(&format!("/apis/apps/v1/namespaces/{app}/statefulsets"), &set).await?.expect(201).map(drop)
     }
 
-    /// Deletes objects in one command, as one run of kubectl does.
+    /// Deletes objects with the headers of one run of kubectl, so that `quiltd undo` treats the deletions as one
+    /// command.
     pub(super) async fn delete_together(&mut self, paths: &[String]) -> Result<()> {
         let session = self.make_name("session");
         for path in paths {

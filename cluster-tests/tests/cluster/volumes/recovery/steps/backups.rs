@@ -86,7 +86,7 @@ impl Model {
         Ok(Some(()))
     }
 
-    /// Whether a verification of the claim would read the repository of a backup.
+    /// Whether `quiltd backup volume verify` for the application's claim would read the repository of `backup`.
     async fn can_verify(&self, backup: &Backup) -> anyhow::Result<bool> {
         let Some(data) = self.ledger.find_data_of(backup.app) else { return Ok(false) };
         let catalog = self.world.list("list").await?;
