@@ -1,15 +1,17 @@
-//! `quilt-kube-api`: the Kubernetes API over HTTP, and all that it shares with the Quilt API. It knows nothing of openraft,
-//! RocksDB, controllers or the scheduler: it only uses `quilt_raft::Replica`.
+//! `quilt-kube-api`: the Kubernetes API over HTTP, and all that it shares with the Quilt API, this project's own REST
+//! API.
 //!
-//! Each layer imports only those after it: `server`, [`history`], [`leader`], [`kubernetes`], [`mod@write`], [`outbound`],
-//! [`control_plane`], [`access`], [`store`], [`gate`], [`http`].
+//! The crate knows nothing of openraft, RocksDB, controllers or the scheduler: it only uses `quilt_raft::Replica`.
+//!
+//! Each layer imports only those after it: `server`, [`history`], [`leader`], [`kubernetes`], [`mod@write`],
+//! [`outbound`], [`control_plane`], [`access`], [`store`], [`gate`], [`http`].
 //!
 //! To learn the crate, follow a request: `server` accepts it, [`gate`] limits its memory and CPU time, [`access`]
 //! authenticates and authorizes it, and [`kubernetes`] routes it to a verb. [`mod@write`] plans a change, and [`store`]
 //! commits it. The other layers can be read when needed.
 //!
-//! Each verb has one implementation for all kinds. What is special about a kind is data in `quilt-objects` or an entry
-//! in [`write::lifecycle`], never a branch in a verb.
+//! Each verb has one implementation for all kinds. With few exceptions, what is special about a kind is data in
+//! `quilt-objects` or an entry in [`write::lifecycle`], not a branch in a verb.
 #![forbid(unsafe_code)]
 
 pub mod access;

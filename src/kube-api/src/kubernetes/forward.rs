@@ -73,8 +73,8 @@ pub(crate) async fn serve<F: Future<Output = Result<Response<Body>, Problem>>>(
     Box::pin(answer(forward)).await
 }
 
-/// Returns the path after its first `count` segments and the cluster's prefix, exactly as the client has written it,
-/// with the query.
+/// Returns the path and the query exactly as the client has written them, without the prefix `/clusters/{id}` if there
+/// is one, and without the next `count` segments of the path.
 pub(crate) fn rest_of(request: &ClusterRequest, uri: &Uri, count: usize) -> String {
     let mut rest = uri.path();
     for _ in 0..count + request.cluster.prefix().matches('/').count() {
@@ -111,7 +111,8 @@ impl Forward {
         Ok(outgoing)
     }
 
-    /// Passes on the answer of a server, until the client loses its permission or has to use another replica.
+    /// Passes on the answer of a server, until the client loses its permission. A watch also ends when this replica
+    /// shuts down or loses contact with the majority.
     pub(crate) fn respond(self, mut answer: Response<Incoming>) -> Result<Response<Body>, Problem> {
         let Self { mut request, authorized, at, open, .. } = self;
         let client = request.upgrade.take();

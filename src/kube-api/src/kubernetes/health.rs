@@ -1,5 +1,7 @@
-//! Serves `/healthz`, `/livez` and `/readyz`. They need no credential, and read only local state, because a probe must
-//! not wait for a leader.
+//! Serves `/healthz`, `/livez` and `/readyz`. The checks read only local state, because a probe must not wait for a
+//! leader.
+//!
+//! At the root of the API these paths need no credential. Below `/clusters/{id}` they do.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! Applies the request limits to the Kubernetes API: finds the sender of a request, decides its [`Class`], and counts
 //! it against that sender's limits. A *free* request is not counted.
 //!
-//! The *gate* is the component that limits the memory and CPU time of each tenant's requests.
+//! The class says which rate limit applies, such as the one for lists or for writes. The *gate* is the component that
+//! limits the memory and CPU time of each tenant's requests.
 
 use std::borrow::Cow;
 use std::sync::Arc;

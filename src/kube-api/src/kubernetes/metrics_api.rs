@@ -164,7 +164,7 @@ async fn fetch_metrics(request: &KubeRequest, subjects: &[Subject]) -> Result<Ve
         };
 
         // Continue with the subjects that the reply did not cover. Stop if it covered none, because a leader that runs
-        // an earlier release has no values at all.
+        // an earlier release of quiltd does not know this request, which `ask_leader` turns into an empty reply.
         rest = if answered == 0 { &[] } else { rest.get(answered..).unwrap_or_default() };
     }
 

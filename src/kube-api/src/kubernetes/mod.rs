@@ -266,7 +266,8 @@ async fn receive_and_run(
     permit: &Permit,
 ) -> Result<Response<Body>, Problem> {
     let reads = matches!(*method, Method::GET | Method::HEAD);
-    // The old `/watch/` paths are only for watching objects.
+    // Only the subresource `proxy`, which is not served here, may be followed by more segments (`path.rest`). The
+    // deprecated `/watch/` paths are only for watching objects, and have no subresources.
     if path.rest.is_some() || (path.watch && !subresource.is_empty()) {
         return request.refuse(Problem::no_such_path()).await;
     }

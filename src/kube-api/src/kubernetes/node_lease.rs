@@ -1,5 +1,7 @@
-//! Synthesizes the Lease of an agent's node, which `kubectl describe node` reads. The heartbeats of agents are not
-//! writes, so that Lease is not stored: a GET builds it from the last heartbeat that the leader has received.
+//! Synthesizes the Lease of an agent's node, which `kubectl describe node` reads.
+//!
+//! An *agent* is this project's alternative to the kubelet. Its heartbeats are not writes, so the Lease of its node is
+//! not stored: a GET builds it from the last heartbeat that the leader has received.
 
 use quilt_raft::View;
 use quilt_values::timestamp::Timestamp;

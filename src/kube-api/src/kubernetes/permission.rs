@@ -1,5 +1,7 @@
-//! [`lost`]: notices when a client loses the permission for a long request, such as a watch or an `exec`. A watch lasts
-//! for up to an hour, and meanwhile its credential can be revoked or expire, and its roles can change.
+//! [`lost`]: notices when a client loses the permission for a long request, such as a watch or an `exec`.
+//!
+//! By default a watch lasts for up to an hour, and meanwhile its credential can be revoked or expire, and its roles can
+//! change.
 
 use std::time::Duration;
 
@@ -68,7 +70,8 @@ fn is_valid_after(request: &ClusterRequest, ends_at: Option<u64>, time: Duration
     !matches!(credentials.identify(&replica.own_view()), Ok(None))
 }
 
-/// Completes when one of the records that a permission depends on is written after the revision `at`.
+/// Completes when one of the records that a permission depends on is written after the revision `at`. `guards` has the
+/// keys of those records.
 async fn first_change(replica: &Replica, guards: &[Compare], at: Revision) {
     let keys = guards.iter().filter_map(|guard| Key::from_bytes(guard.key.clone()).ok());
     let changes = keys.map(|key| {

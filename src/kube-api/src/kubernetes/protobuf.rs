@@ -25,7 +25,7 @@ const JSON_BYTES_MAX: usize = 64 << 20;
 pub(crate) struct Wanted;
 
 /// Returns whether the request is answered in protobuf. If so, marks it with [`Wanted`], and rewrites its `Accept` to
-/// ask for the same shape in JSON.
+/// ask for the same *shape* in JSON: whole objects, or only their metadata.
 pub(crate) fn negotiate(request: &mut Request<Body>) -> bool {
     let Some(shape) = choose_shape(request) else { return false };
     let json = match shape {
@@ -51,7 +51,7 @@ fn choose_shape(request: &Request<Body>) -> Option<Shape> {
     }
 
     // If the client accepts JSON too, prefer it in two cases: for metrics, which may come from an aggregated server
-    // that negotiates the encoding itself, and on WebSockets, where earlier releases send JSON.
+    // that negotiates the encoding itself, and on WebSockets, where earlier releases of quiltd send JSON.
     let prefers_json = kind.group == "metrics.k8s.io" || headers.contains_key(UPGRADE);
     (!prefers_json || accept(headers, Shapes::All).is_err()).then_some(shape)
 }

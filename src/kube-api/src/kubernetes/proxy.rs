@@ -149,10 +149,11 @@ async fn pass_on(
 
 /// Checks that a request to a node may be passed on. Returns the path to use instead, if it has to change.
 ///
-/// Only a certificate from the cluster's CA proves that a node belongs to the cluster. Any tenant can put the address
-/// of another tenant's agent into a Node, and could ask that agent for the logs of a Pod. So only a few paths are
-/// passed on to a node without such a certificate. These paths get the prefix `/clusters/ID` with this cluster's id, so
-/// that the agents of other clusters refuse them.
+/// Only a certificate from the cluster's CA proves that a node belongs to the cluster. An *agent*, this project's
+/// alternative to the kubelet, has no such certificate: its Node names the hash of its certificate instead. Any tenant
+/// can put the address of another tenant's agent into a Node, and could ask that agent for the logs of a Pod. So only a
+/// few paths are passed on to a node without such a certificate. Except for `/healthz`, these paths get the prefix
+/// `/clusters/ID` with this cluster's id, so that the agents of other clusters refuse them.
 fn check_node(
     node: &KubeletEndpoint,
     named: &ProxyTarget<'_>,

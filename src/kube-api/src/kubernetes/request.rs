@@ -170,8 +170,8 @@ impl KubeRequest {
         }
     }
 
-    /// Submits the body of a request to a subresource to admission webhooks and policies. Returns it with their
-    /// changes.
+    /// Lets admission webhooks and policies review `body`, the object that a client has sent to a subresource. Returns
+    /// the object with their changes.
     pub(crate) async fn review(&self, operation: Operation, dry_run: DryRun, body: Value) -> Result<Value, Problem> {
         if configured::in_force(&self.api.writer, self.cluster.id.as_str())?.is_none() {
             return Ok(body);

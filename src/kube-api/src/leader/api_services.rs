@@ -2,7 +2,9 @@
 //! `Available` up to date, and stores the list of resources that each server offers. So a discovery request waits for
 //! no server, and gets the same response on all replicas.
 //!
-//! Each cluster with such an APIService has a task of its own, so that its servers delay no other cluster.
+//! Each cluster in which an APIService names a Service has a task of its own, so that its servers delay no other
+//! cluster. The loop also maintains each cluster's ConfigMap `extension-apiserver-authentication`, which tells those
+//! servers which certificates to trust.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -239,7 +241,8 @@ fn find_endpoints(view: &View, api_service: &ApiService) -> Result<Vec<String>, 
     Err(("MissingEndpoints", format!("endpointslices for {named} have no addresses with port name {port:?}")))
 }
 
-/// Asks the server for its resources and the hash of its OpenAPI document, in the form of [`ApiService::discovery`].
+/// Asks the server for its resources and for the URL of its OpenAPI document. Returns the resources and a hash of that
+/// URL, in the form of [`ApiService::discovery`].
 async fn probe(writer: &Writer, service: &ApiService) -> Result<Value, Unavailable> {
     let holder = writer.store.replica.find_holder(&service.cluster);
     let _claim = writer.outbound.pools.api_probes.take(&holder, 1).await;

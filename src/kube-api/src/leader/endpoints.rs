@@ -1,7 +1,7 @@
 //! Maintains the Endpoints of the Service `default/kubernetes`, by which the Pods of every cluster find the API.
 //!
 //! Each replica records its own address. From these records the leader writes Endpoints and EndpointSlices into every
-//! cluster. It removes the record of a replica that left the membership or has not responded to it for [`LEASE`].
+//! cluster. The leader removes the record of a replica that has left the membership or has not responded for [`LEASE`].
 //! Responses to Raft messages renew that lease, so an idle control plane writes nothing. A replica that returns records
 //! itself again. Clients learn the replicas from the same records: see [`crate::store::api_addresses`].
 
@@ -142,8 +142,9 @@ impl ClusterCheck for Published {
 }
 
 /// Returns the ids of all members that responded within [`LEASE`], as text, which is how their records are named.
-/// `led_for` is how long this replica has been the leader. A member counts as silent for that long at most, because
-/// before then it responded to another leader.
+///
+/// `led_for` is how long this replica has been the leader. A member counts as silent for at most `led_for`, because the
+/// member may have responded to another leader before that.
 fn find_responsive(contacts: impl Iterator<Item = (ReplicaId, Option<u64>)>, led_for: Duration) -> BTreeSet<String> {
     let silent = |last_contact_ms: Option<u64>| last_contact_ms.map_or(led_for, Duration::from_millis).min(led_for);
     contacts.filter(|(_, contact)| silent(*contact) < LEASE).map(|(id, _)| id.0.to_string()).collect()
@@ -210,7 +211,8 @@ async fn remove_other_records(
     Ok(())
 }
 
-/// Writes the Endpoints and slices of a cluster where they differ from `objects`.
+/// Writes the Endpoints and EndpointSlices of a cluster where they differ from `objects`. Deletes the EndpointSlices
+/// that were written here earlier and are not in `objects`.
 async fn publish_in(
     writer: &Arc<Writer>,
     view: &View,
@@ -335,9 +337,9 @@ mod tests {
         Writer::new(store, ServingCa::default(), Some(address.parse().expect("an address")), Default::default(), None)
     }
 
-    /// The replica's address appears in the Endpoints and the slice, and a second check writes nothing. A changed
-    /// address replaces the old one, the record of a replica that is not a member is removed, and a shutdown removes
-    /// the address.
+    /// The replica's address appears in the Endpoints and the EndpointSlice, and a second check writes nothing. A
+    /// changed address replaces the old one, the record of a replica that is not a member is removed, and a shutdown
+    /// removes the address.
     #[tokio::test]
     async fn endpoints_follow_the_members() {
         let writer = plane("192.0.2.1:6443").await;

@@ -1,5 +1,10 @@
-//! Background loops that the leader runs for the API itself: the endpoints of the replicas, aggregated APIs, and the
-//! joining and metrics of kubelets. Loops that act on users' objects are in `quilt-controllers`.
+//! Background loops that the Raft leader runs for the API itself.
+//!
+//! `endpoints` publishes the addresses of the replicas as the Endpoints of the Service `kubernetes`. `api_services`
+//! probes the servers of aggregated APIs. `joining` maintains what kubelets need to join a cluster, such as the
+//! ConfigMap `cluster-info` and Pod subnets. `kubelets` collects the CPU and memory usage of kubelets and their Pods.
+//!
+//! The controllers, which act on users' objects, are in the crate `quilt-controllers`.
 
 pub mod api_services;
 pub mod endpoints;

@@ -86,7 +86,10 @@ pub(super) fn check_host(allowed: &[WebhookAllow], host: &str, port: u16) -> Res
 }
 
 /// Returns the Pod network of a cluster, if the control plane may connect there. Tenants choose the networks of their
-/// clusters, so the operator has to allow them. The network of the built-in cluster is the operator's own.
+/// clusters, so the operator has to allow them.
+///
+/// The network of the *built-in cluster*, which every control plane has besides the clusters of its tenants, is the
+/// operator's own and is always allowed.
 pub(super) fn pod_network(allowed: &[WebhookAllow], cluster: &Cluster) -> Result<Ipv4Block, String> {
     let unreadable = |_| format!("the Pod network {} of the cluster is not valid", cluster.pod_cidr);
     let own = Ipv4Block::parse(&cluster.pod_cidr).map_err(unreadable)?;

@@ -12,7 +12,8 @@ use super::connect::Sender;
 
 /// How long a connection is kept. It is short, because nothing notices that the node of an idle connection is gone.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-/// The most idle connections into one cluster. An agent accepts 256 connections from all replicas together.
+/// The most idle connections into one cluster. A Quilt agent, which runs a node in place of a kubelet and relays
+/// connections to its Pods, accepts 256 connections from all replicas together.
 const PER_CLUSTER_MAX: usize = 16;
 const TOTAL_MAX: usize = 256;
 

@@ -7,8 +7,12 @@
 //!                    Route::Host ───► a host of --webhook-allow
 //! ```
 //!
-//! The control plane only connects to addresses that its operator has configured. That a tenant names an address is
-//! never enough.
+//! A `Place` is a server as a user names it: a Service, a Pod or the host of a URL. The module `routes` finds the ways
+//! to it. An *agent* is this project's alternative to the kubelet.
+//!
+//! A replica connects directly to a tenant's Pod or host only if the operator has allowed its address. That the tenant
+//! names the address is never enough. Connections to nodes, and so to agents, have rules of their own in the module
+//! `node`.
 
 pub mod aggregation;
 pub(crate) mod allow;

@@ -1,11 +1,15 @@
-//! [`KubeletEndpoint`]: connects to the kubelet-compatible endpoint of a node, over mutual TLS. The node's certificate
-//! is accepted in two cases: the Node object has its hash, which is what agents use, or the cluster has issued it to
-//! the kubelet of that node.
+//! [`KubeletEndpoint`]: connects to the kubelet-compatible endpoint of a node, over mutual TLS.
+//!
+//! A node runs a kubelet or an *agent*, this project's alternative to the kubelet. The node's certificate is accepted
+//! in two cases: the Node object has the certificate's hash, as the Nodes of agents do, or the cluster has issued the
+//! certificate to the kubelet of that node.
 //!
 //! Tenants can write the Nodes of their clusters, and so register any address as a node. There are three defences:
-//! - The control plane connects only to addresses that other hosts can have, unless it runs on a single host itself.
+//! - The control plane never connects to special addresses, such as link-local ones and clouds' metadata services. It
+//!   connects to a tenant's node at a loopback address only if the replica advertises a loopback address itself.
 //! - It connects only into the networks of `--node-allow`. Without that flag, a new control plane on several hosts
-//!   connects to no node of a tenant: see [`restriction_key`].
+//!   connects to no node of a tenant. One that an earlier release of quiltd has created is not restricted without the
+//!   flag: see [`restriction_key`].
 //! - A request names the uid of a Pod, so an agent of another cluster finds no such Pod. Kubelets look only at the
 //!   Pod's name, but refuse the [`client_certificate`] of another cluster.
 

@@ -1,8 +1,8 @@
 //! [`Route`]: finds the ways from a replica to a Service, a Pod or a host.
 //!
-//! Tenants can write every object that is read here, so an address in such an object is not trusted. A Pod on an
-//! agent's node is reached through that agent, by the Pod's uid. An address is dialed directly only if the operator has
-//! allowed its network.
+//! Tenants can write every object that is read here, so an address in such an object is not trusted. An *agent* is this
+//! project's alternative to the kubelet. A Pod on an agent's node is reached through that agent, by the Pod's uid. An
+//! address is dialed directly only if the operator has allowed its network.
 
 use std::error::Error;
 use std::fmt;
@@ -154,7 +154,8 @@ impl RouteFinder<'_> {
         Ok(routes)
     }
 
-    /// Returns the routes to one endpoint: through its agent if it is a Pod of an agent, and otherwise to its address.
+    /// Returns the routes to one endpoint: to its address, or through the agent if it is a Pod on an agent's node. The
+    /// address of such a Pod may follow as a fallback.
     fn endpoint(&self, namespace: &str, endpoint: &Endpoint) -> Result<Vec<Route>, Box<dyn Error>> {
         let view = self.view;
         let cluster = self.cluster.id.as_str();
@@ -221,7 +222,7 @@ impl ServicePort {
     }
 
     /// Returns the ready endpoints, from the Endpoints of the Service or else from its EndpointSlices. Some Services
-    /// without a selector have only slices.
+    /// without a selector have only EndpointSlices.
     pub(crate) fn ready(&self, view: &View, cluster: &str, port_name: &str) -> Result<Vec<Endpoint>, ReadError> {
         let number = |group: &Value| {
             let is_wanted = |port: &&Value| field::text_or_empty(port, &["name"]) == port_name && is_tcp(port);

@@ -1,8 +1,8 @@
-//! The routes of the web console that need a credential: login, logout, and the list of clusters. `quilt_api_types::console`
-//! has the protocol.
+//! The routes of the web console that need a credential: login, logout, and the list of clusters.
+//! `quilt_api_types::console` has the types of the requests and responses.
 //!
-//! A login exchanges a key, or a login at an OpenID Connect issuer, for a *console token*, which is stored in the
-//! replicated state and expires.
+//! A login exchanges the credential of an operator or a tenant, such as an API key, or a login at an OpenID Connect
+//! issuer, for a *console token*, which is stored in the replicated state and expires.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,8 +36,9 @@ const CLUSTERS_PATH: &str = "/api/console/clusters";
 const LOGIN_BYTES_MAX: usize = 16 << 10;
 /// How long to wait for a leader before a credential is checked against this replica's own state.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the leader looks for outdated console tokens even if its configuration of OpenID Connect issuers has not
-/// changed. Another replica may still have the old configuration, and have issued a token under it.
+/// How often the leader looks for console tokens of changed or removed OpenID Connect issuers, even if its own
+/// configuration of issuers has not changed since it last looked. Another replica may still have the old configuration,
+/// and have issued a token under it.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The routes. `cluster-tests/neighbours/console.txt` is generated from this table. The test of noisy neighbours, which

@@ -1,6 +1,8 @@
 //! The steps before the work of any request on a Kubernetes path: authenticate, authorize, count against the rate
-//! limits, and wait for a *seat*, which is a slot for concurrent work. A new [`Target`] does not compile until
-//! [`find_rule`] says which permission it needs, and against which rate limit it counts.
+//! limits, and wait for a *seat*, which is a slot for concurrent work.
+//!
+//! A [`Target`] is what the path of a request addresses. A new variant of it does not compile until [`find_rule`] says
+//! which permission it needs, and against which rate limit it counts.
 
 use std::sync::Arc;
 
@@ -22,10 +24,10 @@ use crate::store::NODES;
 /// The permission that a request needs, and the rate limit against which it counts.
 #[derive(Default)]
 struct EntranceRule {
-    /// The permission that is needed. Without it, a role has to allow the path itself.
+    /// The permission that is needed. If this is `None`, a role has to allow the path itself.
     permission: Option<Attributes>,
-    /// The class of the rate limit. Without it, the request is not counted, except that requests for objects have the
-    /// class of their verb.
+    /// The class of the rate limit. If this is `None`, the request is not counted, except that requests for objects
+    /// have the class of their verb.
     class: Option<Class>,
 }
 
@@ -124,7 +126,8 @@ async fn serve_path(
     body: Body,
     permit: &Permit,
 ) -> Result<Response<Body>, Problem> {
-    // A restore takes its seat only once its body has arrived.
+    // A request to `/quilt/restore`, which restores objects from the history or from its body, takes its seat only once
+    // its body has arrived.
     if target == Target::Restore {
         return Box::pin(restore::serve(request, method, body, permit)).await;
     }

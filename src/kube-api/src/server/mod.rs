@@ -39,8 +39,8 @@ use crate::http::request_labels::RequestLabels;
 use crate::http::request_metrics::MeasuredRequest;
 use crate::kubernetes::context::Api;
 
-/// Largest header of a request, as in kube-apiserver: selectors can be long. As in HTTP/2, each field counts with its
-/// name, its value and 32 bytes more.
+/// The most bytes in the path, the query and the headers of a request together, as in kube-apiserver: selectors can be
+/// long. As in HTTP/2, each field counts with its name, its value and 32 bytes more.
 pub const HEADER_BYTES_MAX: usize = 1 << 20;
 const FIELD_OVERHEAD_BYTES: usize = 32;
 
@@ -89,8 +89,8 @@ impl Server {
         // On HTTP/2, closing the stream is enough to end an unread body: the client notices while it is still sending.
         let must_discard = request.version() < Version::HTTP_2;
         let expects_continue = request.headers().contains_key(EXPECT);
-        // The body of a GET is dropped at once. The connection would otherwise buffer it for as long as a long poll
-        // waits.
+        // On HTTP/2 the body of a GET is dropped at once, unless the path may be that of the subresource `proxy`. The
+        // connection would otherwise buffer it for as long as a long poll waits.
         let is_unwanted = !must_discard && request.method() == Method::GET && !request.uri().path().contains("/proxy");
         let mut request =
             request.map(|body| if is_unwanted { Body::empty() } else { unread.capture(body, expects_continue) });
@@ -216,7 +216,8 @@ impl Server {
 }
 
 /// Whether a request is served even if the audit log cannot record it. Health checks, metrics and the status are needed
-/// to find out what is wrong. Agents are served because a node whose agent is refused would lose its Pods.
+/// to find out what is wrong. Agents, which run nodes in place of kubelets, are served because a node whose agent is
+/// refused would lose its Pods.
 fn is_always_served(path: &str) -> bool {
     const ALWAYS: [&str; 8] = [
         "/health",

@@ -1,5 +1,8 @@
-//! Refuses requests with headers that make a change conditional, such as `If-Match`, and on the Quilt API with headers
-//! that impersonate another user. These are not supported, and ignoring them would do more than the client asked for.
+//! Refuses requests with unsupported headers that must not be ignored, because the request would then do more than the
+//! client asked for.
+//!
+//! Both APIs refuse headers that make a change conditional, such as `If-Match`. The Quilt API, this project's own REST
+//! API, also refuses headers that impersonate another user.
 //!
 //! Other unsupported headers are ignored, as in upstream: `X-HTTP-Method-Override`, and the headers of an
 //! authenticating proxy such as `X-Remote-User`, which are not trusted.

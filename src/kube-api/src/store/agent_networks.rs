@@ -1,5 +1,7 @@
 //! [`AgentNetworks`]: an index of which agents in a cluster have a Pod network, and so carry the traffic of Services
 //! and enforce network policies.
+//!
+//! An *agent* is this project's alternative to the kubelet.
 
 use std::collections::HashSet;
 
@@ -34,8 +36,8 @@ impl Index for AgentNetworks {
         self.with_network.remove(&key);
         self.without_network.remove(&key);
 
-        // Only the control plane writes the keys `POD_NETWORK` and `AGENT`, so searching the bytes is enough and the
-        // Node need not be parsed.
+        // Only the control plane writes the annotation `POD_NETWORK` and the label `AGENT`, so searching the bytes is
+        // enough and the Node need not be parsed.
         let has = |name| record.is_some_and(|record| contains(&record.value, format!(r#""{name}":"true""#).as_bytes()));
         if has(POD_NETWORK) {
             self.with_network.insert(key);

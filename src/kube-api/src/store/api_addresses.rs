@@ -35,7 +35,7 @@ impl ApiAddresses {
     }
 
     /// Returns the Endpoints and the EndpointSlices, each with its kind and name. Usually all replicas listen on the
-    /// same port: then there is one slice, with the name that it has in upstream Kubernetes.
+    /// same port: then there is one EndpointSlice, with the name that it has in upstream Kubernetes.
     pub(crate) fn objects(&self) -> Vec<(ResourceKind, String, Value)> {
         if self.0.is_empty() {
             return Vec::new();
@@ -76,9 +76,9 @@ impl ApiAddresses {
     }
 }
 
-/// Adds the header `X-Quilt-Replicas`, from which clients learn the other replicas: `1=10.0.0.1:6443,2=,3=10.0.0.3:6443`.
-/// A replica that is down is listed without an address, and clients then keep the address that they know for it. Only
-/// local state is read.
+/// Adds the header `X-Quilt-Replicas`, from which clients learn the other replicas:
+/// `1=10.0.0.1:6443,2=,3=10.0.0.3:6443`. A replica that is down is listed without an address, and clients then keep the
+/// address that they know for it. Only local state is read.
 pub(crate) fn add_replicas_header(replica: &Replica, headers: &mut HeaderMap) {
     let mut addresses = BTreeMap::new();
     let read = each_record(&replica.own_view(), |key, record| {
@@ -128,8 +128,8 @@ pub(crate) fn each_record(view: &View, mut each: impl FnMut(&Key, &Value)) -> Re
 mod tests {
     use super::*;
 
-    /// There is one slice for each port and IP family, and the first has the name of the Service. Without addresses
-    /// there are no objects.
+    /// There is one EndpointSlice for each port and IP family, and the first has the name of the Service. Without
+    /// addresses there are no objects.
     #[test]
     fn addresses_are_grouped() {
         let mut addresses = ApiAddresses::default();

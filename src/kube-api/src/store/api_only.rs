@@ -1,8 +1,10 @@
 //! [`ApiOnly`]: the settings of a control plane that serves only the API, so that tests can use it in place of a
 //! kube-apiserver without controllers.
 
-/// With these settings a write does nothing that a controller does in Kubernetes: it assigns no address to a load balancer
-/// and no subnet to a Node, puts no token into a Secret, and signs no certificate. Tests do that themselves.
+/// With these settings a write does nothing that a controller does in Kubernetes.
+///
+/// A write assigns no address to a load balancer and no subnet to a Node, puts no token into a Secret, and signs no
+/// certificate. Tests do that themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApiOnly {
     /// The plugins of [`ApiOnly::PLUGINS`] that are turned off.

@@ -32,9 +32,9 @@ pub(crate) async fn configuration(request: &ClusterRequest) -> Result<Response<B
     let own = issuer(request.cluster.id.as_str());
     let issuer = keys.iter().find(|key| key.signs).map_or(&own, |key| &key.issuer);
 
-    // The URL of the keys names this replica's address, which unlike the issuer's host name is also known outside of
-    // the cluster. But if that address is a loopback address, a Pod cannot reach it, so a Pod then gets a URL below the
-    // issuer.
+    // The URL of the keys names this replica's address, because the issuer's host name resolves only inside the
+    // cluster. The URL begins with the issuer's URL instead if the replica advertises no address, or if the client is a
+    // Pod and the address is a loopback address, which a Pod cannot reach.
     let is_pod = request.authorized.as_ref().is_some_and(|it| matches!(it.identity.kind, IdentityKind::ServiceAccount));
     let reachable = request.api.options.advertise.filter(|address| !(is_pod && address.ip().is_loopback()));
     let base = reachable.map(|address| {

@@ -90,7 +90,8 @@ impl Write for Packer {
 #[derive(Clone)]
 pub(super) struct Document {
     parts: Arc<[Arc<Packed>]>,
-    /// The SHA-256 in hexadecimal, which serves as the ETag and as OpenAPI's `hash`.
+    /// The SHA-256 of the text, or of the parts' digests if there are several parts, in hexadecimal. It serves as the
+    /// ETag and as OpenAPI's `hash`.
     digest: Arc<str>,
 }
 

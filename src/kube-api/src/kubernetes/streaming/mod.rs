@@ -1,8 +1,8 @@
 //! The subresources `exec`, `attach` and `portforward` of Pods.
 //!
 //! The replica that received the request opens a connection to the Pod's node, and then relays the bytes in both
-//! directions. The client and the node negotiate their protocol themselves, except in the two cases that [`Bridge`]
-//! translates.
+//! directions. The client and the node negotiate their protocol themselves, unless the client uses one of the two
+//! WebSocket subprotocols of `kubectl` and the node runs a kubelet. Then [`Bridge`] translates to SPDY.
 
 mod bridge;
 pub(super) mod feed;
@@ -180,8 +180,10 @@ fn read_wanted_streams(request: &KubeRequest) -> Result<Wanted, Problem> {
     Ok(Wanted { stdin: flag("stdin")?, stdout: flag("stdout")?, stderr: flag("stderr")? && !terminal, terminal })
 }
 
-/// Returns the path and query of the request to the node, in the format of kubelets. The path has the Pod's uid, so it
-/// cannot reach another Pod of the same name, whichever host the Node object points to.
+/// Returns the path and query of the request to the node, in the format of kubelets.
+///
+/// The path has the Pod's uid, because the Node object may point to a host of another cluster. A Quilt agent (this
+/// project's alternative to the kubelet) on that host then does not serve its own Pod of the same name.
 fn build_node_path(
     request: &KubeRequest,
     subresource: &str,

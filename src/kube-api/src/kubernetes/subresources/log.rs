@@ -26,7 +26,8 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     let node = pod_location::node(request, &view, &pod)?;
 
     // Send the Pod's uid, because a user may have given the Node the address of another cluster's node, which may run a
-    // Pod of the same name. An agent serves the log only if its Pod has this uid. A kubelet ignores the parameter.
+    // Pod of the same name. A Quilt agent, this project's alternative to the kubelet, serves the log only if its Pod
+    // has this uid. A kubelet ignores the parameter.
     let uid = field::text_or_empty(&pod, &["metadata", "uid"]);
     let path = format!("/containerLogs/{}/{}/{container}?uid={uid}{query}", request.namespace, request.name);
     let (parts, body) = node.send(&request.api.writer.outbound, Request::get(path)).await?.into_parts();

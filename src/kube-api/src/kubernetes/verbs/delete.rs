@@ -73,8 +73,10 @@ fn respond_with_status(request: &KubeRequest, form: Form, object: &Value) -> Res
     respond_value(StatusCode::OK, form.encoding, &status)
 }
 
-/// Deletes every object that the selectors match, each in a transaction of its own. The response lists them as they
-/// were before, or is a Status if the client names no media type.
+/// Deletes every object that the selectors match, each in a transaction of its own.
+///
+/// The response lists the objects as they were before. It is a Status instead if the client names no media type, if the
+/// kind has a conversion webhook, or if the state from before the deletions has been compacted.
 pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All).unwrap_or(Form::JSON);
     let include_object = include(request.query.get("includeObject"))?;

@@ -32,7 +32,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     }
 
     let Some(record) = record.filter(|record| !is_hidden(request, &key, record)) else {
-        // The Lease of an agent's node is not stored, but synthesized on request.
+        // The Lease of a node that runs a Quilt agent instead of a kubelet is not stored, but synthesized on request.
         let lease = Box::pin(node_lease::build_agent_lease(request, &view)).await?;
         let lease = lease.ok_or_else(|| Problem::not_found(&request.kind, &request.name))?;
         return respond_value(

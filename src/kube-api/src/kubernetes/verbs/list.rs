@@ -1,7 +1,8 @@
 //! The verb `list`: a GET of a collection.
 //!
-//! All pages of a list show one snapshot of the state. The response is streamed from the stored bytes, one read at a
-//! time, so a list in JSON is never in memory as a whole.
+//! All pages of a list show one snapshot of the state. If that snapshot has expired, the client gets a 410 with a token
+//! that continues on the latest state. The response is streamed from the stored bytes, one read at a time, so a list in
+//! JSON is never in memory as a whole.
 
 mod protobuf;
 
@@ -35,8 +36,8 @@ pub(crate) const PAGE: Limit = Limit { records: 500, bytes: 64 << 10 };
 /// The first read of a list is shorter, so that the response begins soon.
 const FIRST_PAGE: Limit = Limit { records: 50, ..PAGE };
 
-/// The most bytes that are read to compute `remainingItemCount`. That field is optional, so a longer rest is not
-/// counted.
+/// The most bytes that are read to compute `remainingItemCount`. That field is optional, so it is left out if the
+/// remaining objects are larger.
 const COUNT_BYTES_MAX: usize = 16 << 20;
 
 /// A list as YAML has to be in memory as a whole; larger ones are served as JSON only.

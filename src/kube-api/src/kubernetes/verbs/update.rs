@@ -61,8 +61,10 @@ fn require_version(request: &KubeRequest, object: &Value) -> Result<(), Problem>
     Err(Status::invalid(resource, &request.name, &[error]).into())
 }
 
-/// Commits the transaction that `plan` builds. Also returns warnings: those of admission, one for each field of the
-/// object that has no effect, and one for each list item that a later apply may drop.
+/// Commits the transaction that `plan` builds. Also returns the warnings for the client.
+///
+/// These are the warnings of admission. A write of the main resource also warns of fields that have no effect, of
+/// duplicate environment variables and ports, and of a role binding for anonymous clients.
 pub(super) async fn write_object(
     request: &KubeRequest,
     dry_run: DryRun,

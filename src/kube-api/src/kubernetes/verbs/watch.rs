@@ -77,6 +77,7 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
 
     let ((view, authorized), initial) = match options.start {
         WatchStart::State { at, .. } => (request.authorized_view(at).await?, true),
+        // Revision 0 means "from now on", not "from the beginning of the history".
         WatchStart::After(0) => (request.authorized_view(ReadAt::Latest).await?, false),
         // If the history was compacted beyond this version, the 410 is the first event of the stream, as in upstream.
         // Clients that resume a watch expect the 410 as an event, and some of them retry for ever on any other error.
@@ -221,7 +222,9 @@ struct Watcher {
     /// The timer for the next bookmark or the end. It is reused, so that it stays registered from one event to the
     /// next.
     timer: Pin<Box<Sleep>>,
+    /// Completes when this replica shuts down or loses contact with the majority.
     unavailable: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// Completes when the client loses its permission to watch.
     refused: Pin<Box<dyn Future<Output = Problem> + Send>>,
     state: StreamState,
 }
@@ -410,8 +413,8 @@ impl Watcher {
         Ok(())
     }
 
-    /// Converts the events to the API version of the request. Returns `None` if the watch has to end before the webhook
-    /// has answered.
+    /// Converts the events to the API version of the request. Returns `None` if the watch has to end before the
+    /// conversion webhook has answered.
     async fn convert_events(&mut self, events: Vec<Arc<Event>>) -> Result<Option<Vec<Arc<Event>>>, Problem> {
         let Some(hook) = &self.hook else { return Ok(Some(events)) };
         let is_everything = self.source.interest.selection.is_everything();
@@ -481,7 +484,8 @@ impl Watcher {
         }
     }
 
-    /// Sends all changes that the feed has for this watch, and then a bookmark with the revision that it has reached.
+    /// Sends all changes that the feed has for this watch, and then a bookmark with the revision that the watch has
+    /// reached.
     async fn send_position(&mut self, out: &mut Chunk) -> Result<(), Problem> {
         let deliveries = self.source.settle().await;
         if !deliveries.is_empty() {

@@ -1,6 +1,7 @@
-//! A write of a Node usually assigns or releases its Pod subnet. This module repairs the cases in which that has not
-//! happened. It gives subnets to Nodes that were created before subnets were assigned, or when none was free. It also
-//! releases the subnets of Nodes that a controller has removed.
+//! Assigns the Pod subnets that Nodes lack, and releases the subnets of Nodes that no longer exist.
+//!
+//! Usually the transaction that writes or deletes a Node does that. This module repairs the other cases, such as a Node
+//! that was created while no subnet was free, or one that a controller has removed.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -1,5 +1,7 @@
-//! The leader asks every kubelet what its node and Pods use, as metrics-server does. The values go into the same table
-//! in the leader's memory as the values that agents report, for `kubectl top` and the autoscaler.
+//! The leader asks every kubelet what its node and Pods use, as metrics-server does.
+//!
+//! The values go into a table in the leader's memory, for `kubectl top` and the autoscaler. *Agents*, this project's
+//! alternative to the kubelet, are not asked: they report their values to the same table themselves.
 //!
 //! Each kubelet has a task of its own. The tasks share a limited number of connections. Kubelets that were slow or
 //! failed the last time use a separate pool of connections, so that they only wait for each other.

@@ -7,8 +7,8 @@ use quilt_proto::usage::{ContainerUsage, NodeUsage, PodUsage};
 
 use super::metrics::{CpuTime, Values};
 
-/// A container without an earlier reading is measured from its start, if its age is in this range, which is about one
-/// scrape interval. A shorter time would say little about its usage.
+/// A container without an earlier reading is measured from its start, if its age is in this range. A shorter time would
+/// say little about its usage. An older container has no usage until its second reading.
 const FIRST_WINDOW_MS: std::ops::RangeInclusive<u64> = 10_000..=60_000;
 /// The highest CPU usage, which is a million CPUs. Sums of higher values could overflow.
 const CPU_NANO_MAX: f64 = 1e15;

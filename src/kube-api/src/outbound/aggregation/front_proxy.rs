@@ -1,5 +1,5 @@
-//! [`FrontProxy`]: passes the sender of a request on to the server of an APIService, as Kubernetes' front proxy does.
-//! Headers name the user, and a client certificate proves that a replica has written them.
+//! [`FrontProxy`]: tells the server of an APIService who has sent a request, as Kubernetes' front proxy does. Headers
+//! name the user, and a client certificate proves that a replica has written them.
 //!
 //! Each cluster has a certificate authority for only these certificates. Its key is derived from the *root key*, with
 //! which all replicas encrypt sensitive data. So all replicas have the authority's key, and nothing is stored.

@@ -1,7 +1,7 @@
 //! Calls the admission and conversion webhooks of users, at the addresses that the operator has allowed.
 //!
-//! Every call has a deadline, and each cluster and each tenant has a maximum number of calls at once, so that slow
-//! webhooks only delay the requests that need them.
+//! Every call has a deadline, and the number of concurrent calls is limited: for each admission webhook, for the
+//! conversion webhooks of each cluster, and for each tenant. So slow webhooks only delay the requests that need them.
 
 mod exchange;
 mod target;
@@ -68,7 +68,8 @@ impl<'a> Slot<'a> {
         Ok(Self { outbound, cluster, _permit: permit })
     }
 
-    /// Waits until fewer than [`CALLS_PER_TARGET_MAX`] calls of this webhook are under way. Other webhooks do not count.
+    /// Waits until fewer than [`CALLS_PER_TARGET_MAX`] calls of this webhook are under way. Calls of other webhooks do
+    /// not count.
     pub(crate) async fn wait_for(
         outbound: &'a Outbound,
         cluster: &'a str,

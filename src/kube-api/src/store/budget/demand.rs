@@ -19,7 +19,7 @@ use crate::store::{Head, contains};
 pub(super) const SMALL_BYTES: i64 = 4 << 10;
 /// A larger Lease is data, not a heartbeat.
 const LEASE_BYTES_MAX: i64 = 2 << 10;
-/// The reason of the Events with which controllers report a refusal.
+/// The reason of the Events with which controllers report that the budget has refused a write.
 const REPORT_REASON: &[u8] = br#""reason":"BudgetExceeded""#;
 /// The resources of receipts: internal records that keep the answer to the request whose transaction writes them.
 const RECEIPTS: [&str; 3] = ["idempotency", "applies", "restores"];
@@ -237,8 +237,11 @@ impl Demand {
         self.draws[reserve as usize] += bytes;
     }
 
-    /// Moves all bytes in `draws` to the reserve for deletions. So the writes that come with a deletion, such as the
+    /// Moves the bytes in `draws` to the reserve for deletions. So the writes that come with a deletion, such as the
     /// status of an owner or a quota, do not compete with other updates.
+    ///
+    /// The bytes for `Reserve::Reports` stay where they are. If the other bytes add up to at most `SMALL_BYTES`, they
+    /// draw on no reserve. A growth of at most `SMALL_BYTES` is not counted either.
     fn charge_to_deletions(&mut self) {
         let others = Reserve::ALL.into_iter().filter(|reserve| *reserve != Reserve::Reports);
         let bytes: i64 = others.map(|reserve| std::mem::take(&mut self.draws[reserve as usize])).sum();

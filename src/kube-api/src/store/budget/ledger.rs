@@ -4,7 +4,8 @@
 //! owns a cluster, and what each tenant's *budget*, its limit on stored data, is.
 //!
 //! A tenant at its budget may still make some writes, such as heartbeats. The limits on those writes are computed from
-//! a size in bytes, the tenant's *baseline*.
+//! the tenant's *baseline*: the bytes that its budget allows, or the size of its objects if they already exceeded the
+//! budget when that was lowered or first enforced.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{AddAssign, Neg, SubAssign};

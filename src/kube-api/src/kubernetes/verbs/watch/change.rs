@@ -92,7 +92,8 @@ pub(super) struct Delivery {
 }
 
 impl Delivery {
-    /// Returns the bytes to send. Only the first watcher with this style calls `encode`.
+    /// Returns the bytes to send. Only the first watcher with this style calls `encode`, unless the encoding is too
+    /// large to be cached.
     pub(super) fn encode_once(
         &self,
         style: &EncodingStyle,

@@ -1,7 +1,7 @@
 //! [`Feed`]: one task that reads the events under a key prefix for all watchers of that prefix.
 //!
-//! A watcher subscribes with a [`Mailbox`]. The task puts each event into the mailboxes whose selectors match it, and
-//! wakes their watchers. A watcher whose mailbox is closed reads on with a cursor of its own.
+//! A watcher subscribes with a [`Mailbox`], its queue of changes. The task puts each event into the mailboxes whose
+//! selectors match it, and wakes their watchers. A watcher whose mailbox is closed reads on with a cursor of its own.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

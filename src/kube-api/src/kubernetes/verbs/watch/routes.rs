@@ -2,7 +2,8 @@
 //!
 //! Watchers with the same selectors form a *group*. An inverted index maps *terms*, such as the label `app=web`, to
 //! groups. Each group is indexed by a term that all of its matching objects have. So an event is compared only with the
-//! selectors that can match it, and with each of them once.
+//! selectors that can match it, and with each of them once. A matching event is put into each watcher's *mailbox*, its
+//! queue of changes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -156,7 +157,7 @@ impl Routes {
         id
     }
 
-    /// Removes a watcher, which closes its mailbox. The last member's group is removed too.
+    /// Removes a watcher, which closes its mailbox. If it was the last watcher of its group, the group is removed too.
     pub(super) fn remove(&mut self, mailbox: &Arc<Mailbox>) {
         let selectors = &mailbox.interest.selectors;
         let Some(&id) = self.by_selectors.get(selectors) else { return };

@@ -2,7 +2,7 @@
 //!
 //! While the watcher is behind, or is the only one of its key prefix, it reads with a cursor of its own. Once it has
 //! caught up, it subscribes to the *feed* of that prefix, a task that matches the events for all its watchers and puts
-//! them into their mailboxes.
+//! each event into the queues, or *mailboxes*, of the watchers that want it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
