@@ -69,9 +69,26 @@ impl Overrides {
         self.exceptions.contains(field)
     }
 
-    /// Returns the names of all resources and fields for which the file sets an attribute. The generator requires each
-    /// to be a resource of the OpenAPI document.
+    /// Returns the names of all resources for which the file sets an attribute. An `enum` line names a field instead,
+    /// and is left out.
     pub(super) fn named_resources(&self) -> BTreeSet<&str> {
-        self.resources.keys().map(|(resource, _)| resource.as_str()).collect()
+        let of_resources = self.resources.keys().filter(|(_, attribute)| attribute != "enum");
+        of_resources.map(|(resource, _)| resource.as_str()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_field_of_an_enum_line_is_no_resource() -> Result<()> {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../src/objects/kinds/v1.36.overrides");
+        let overrides = Overrides::read(&path)?;
+        let field = "io.k8s.api.networking.v1.HTTPIngressPath.pathType";
+
+        assert!(overrides.resource(field, "enum").is_some());
+        assert!(!overrides.named_resources().contains(field));
+        Ok(())
     }
 }
