@@ -126,7 +126,7 @@ impl Network {
         }
     }
 
-    /// Redirects new connections for `from` to `successor` at `target`, as if a host name had moved.
+    /// Redirects new connections whose destination is `from` to `successor` at `target`, as if a host name had moved.
     pub fn redirect(&self, from: Place, successor: Place, target: SocketAddr) {
         let mut redirects = self.redirects.lock().unwrap_or_else(PoisonError::into_inner);
 
@@ -215,7 +215,8 @@ impl Proxy {
         let Self { at, dialling, to, target, links, owners, .. } = self;
 
         // Replicas dial a dead replica all the time, and finding the dialler is expensive. If no link of the dead
-        // replica is cut or delayed, the connection is reset whichever replica has dialled, so the lookup is skipped.
+        // replica is cut or delayed, the connection is reset no matter which replica has dialled, so the lookup is
+        // skipped.
         let is_dead = matches!(to, Place::Replica(id) if !owners.processes().contains_key(&id));
         if matches!(dialling, Dialling::Replicas) && is_dead && links.are_open(to) {
             return carry::reset(&stream);

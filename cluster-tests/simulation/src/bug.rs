@@ -22,7 +22,7 @@ pub(crate) enum Bug {
     CompletedOutOfOrder,
     /// A purge of the log removes one entry more than it reports.
     PurgedTooFar,
-    /// The log is purged to its end, whatever the state has persisted.
+    /// The log is purged to its end, regardless of what the state has persisted.
     PurgePastDurable,
     /// A store error loses the rows of an entry, and apply continues.
     WriteSkipped,

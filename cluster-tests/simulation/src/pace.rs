@@ -86,7 +86,7 @@ impl Pace {
         }
     }
 
-    /// How many times as long as usual a long fault may last.
+    /// Each kind of fault has a longest duration. For one fault in four, that duration is multiplied by this factor.
     pub(crate) const fn long_fault(self) -> u64 {
         match self {
             Self::Busy => 1,

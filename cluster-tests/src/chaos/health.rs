@@ -53,7 +53,7 @@ pub(super) fn find_silences(record: &Record) -> Vec<Violation> {
     found
 }
 
-/// Returns the broken checks of what a replica says about itself, each with its explanation.
+/// Returns the checks that fail on what a replica says about itself, each with its explanation.
 fn judge_own_claims(conduct: &Conduct) -> Vec<(&'static str, String)> {
     let mut found = Vec::new();
     for (words, claim) in CLAIMS {
@@ -76,7 +76,7 @@ fn judge_own_claims(conduct: &Conduct) -> Vec<(&'static str, String)> {
     found
 }
 
-/// Returns the broken checks of what a replica's status says about all voters, each with its explanation.
+/// Returns the checks that fail on what a replica's status says about all voters, each with its explanation.
 fn judge_status(conduct: &Conduct, record: &Record, impaired: &[u16]) -> Vec<(&'static str, String)> {
     let mut found = Vec::new();
     let mut judge = |check, what: &str, limit, left_out: &[u16], is_wrong: fn(&StatusClaims, usize) -> bool| {

@@ -2,8 +2,8 @@
 //! has caught up, demotes and removes voters, and transfers leadership. It refuses a change that would cost the quorum.
 //!
 //! openraft adds or removes one voter with a single entry (Raft dissertation, section 4.1). A leader that runs quiltd
-//! 0.3.0 or earlier uses joint consensus instead (section 4.3), and may leave a change half done. This module adds the
-//! order of the steps and the checks that protect the operator.
+//! 0.3.0 or earlier uses joint consensus instead (Raft dissertation, section 4.3), and may leave a change half done.
+//! This module adds the order of the steps and the checks that protect the operator.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

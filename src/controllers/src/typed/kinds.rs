@@ -1,4 +1,4 @@
-//! Views of whole objects, one for each kind that controllers load, with the group and resource where it is stored. A
+//! Views of whole objects, one for each kind that controllers load, with the group and resource of that kind. A
 //! *view* borrows an object's JSON, and has one method for each field that controllers read.
 //!
 //! These views cannot wrap an arbitrary JSON value: they come from a [`Loaded`](super::Loaded) object of their kind.

@@ -2,7 +2,8 @@
 //! document and the API documentation show them.
 //!
 //! All schemas, also those of requests, are generated in the serialization mode of `schemars`. In that mode `required`
-//! lists the fields in the order of their declaration, and a field of a request is optional if it can be null.
+//! lists the fields in the order of their declaration. This module then marks a field of a request as optional if it
+//! can be null.
 
 use std::sync::LazyLock;
 

@@ -4,12 +4,15 @@
 //! control plane is a number that changes each time the control plane is restored from a backup of its state. Control
 //! planes in several epochs may share the bucket. The *catalog* records the time, size and consistency of each backup.
 //!
+//! The owner of `CLUSTER/NAMESPACE` is the first namespace with that name to store a backup. quiltd 0.4.0 recorded no
+//! owner, so for a directory that it wrote each epoch *presumes* one: the namespace that has the name in that epoch. A
+//! node that stores a file *confirms* the owner. Two epochs that run at the same time may confirm different owners.
+//!
 //! ```text
-//! CLUSTER/NAMESPACE/.owner                 lines `UID EPOCH`: the first namespace with this name that had backups
-//! CLUSTER/NAMESPACE/.owner.EPOCH           for a directory of quiltd 0.4.0: the uid that this epoch takes as owner
-//! CLUSTER/NAMESPACE/CLAIM/FILE             a repository of that namespace
-//! CLUSTER/NAMESPACE_UID/CLAIM/FILE         a repository of a later namespace with the same name
-//! CLUSTER/DIRECTORY/CLAIM/trash/DAY/FILE   a file that a node has deleted, by the day since 1970
+//! CLUSTER/NAMESPACE/.owner                 a line for each confirmed owner: its uid, and the epoch that confirmed it
+//! CLUSTER/NAMESPACE/.owner.EPOCH           the uid of the owner that this epoch presumes CLUSTER/NAMESPACE/CLAIM/FILE
+//! a repository of the owner CLUSTER/NAMESPACE_UID/CLAIM/FILE         a repository of a later namespace with the same
+//! name CLUSTER/DIRECTORY/CLAIM/trash/DAY/FILE   a file that a node has deleted, by the day since 1970
 //! CLUSTER/DIRECTORY/CLAIM/catalog/ID/...   a backup's entry in the catalog; moves to the trash with the backup
 //! CLUSTER/DIRECTORY/CLAIM/check            the result of the node's last verification of the repository
 //! .tenants/TENANT/EPOCH                    the last day on which a control plane in this epoch had the tenant

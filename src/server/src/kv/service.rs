@@ -1,5 +1,5 @@
-//! The methods of the key-value API's gRPC service. Each translates to one call of the replica. [`super::Kv`] has
-//! already checked the credentials.
+//! The methods of the key-value API's gRPC service. Each translates its request to calls of the replica. [`super::Kv`]
+//! has already checked the credentials.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! SPDY/3.1, which multiplexes many byte streams in one connection. `kubectl` up to 1.30, Helm and other users of
 //! client-go run commands and forward ports with it. Later versions of `kubectl` still forward ports with it, inside a
-//! WebSocket. The container runtimes behind kubelets have no other protocol that can end a standard input.
+//! WebSocket. The container runtimes behind kubelets have no other protocol that can signal the end of the standard
+//! input.
 //!
 //! This implementation follows client-go's library, not the specification: streams have no flow-control windows. If a
 //! client sends faster than one stream is read, the whole connection waits.

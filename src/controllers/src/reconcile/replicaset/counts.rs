@@ -26,12 +26,12 @@ pub(super) struct Counts {
     uid: String,
     selector: LabelSelector,
     template: Labels,
-    /// The number of the set's own Pods that match, and are neither being deleted nor finished.
+    /// The number of the set's own Pods that match its selector, and are neither being deleted nor finished.
     pub(super) active: usize,
     /// The number of active Pods that have all labels of the template.
     labelled: usize,
     ready: usize,
-    /// The number of the set's own Pods that match, are being deleted, and have not finished.
+    /// The number of the set's own Pods that match its selector, are being deleted, and have not finished.
     pub(super) terminating: usize,
     /// The number of Pods that have become ready at each time.
     ready_since: BTreeMap<Timestamp, usize>,

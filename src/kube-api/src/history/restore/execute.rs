@@ -33,8 +33,8 @@ use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::write::Attempts;
 use crate::write::admission::reviews::Sent;
 
-/// A restore of more objects is staged, even if it would fit into one transaction, because all other writes would wait
-/// for that transaction.
+/// A restore of more objects than this is staged, even if it would fit into one transaction, because all other writes
+/// would wait for that transaction.
 const OBJECTS_MAX: usize = 2_000;
 /// The most times that a restore is planned when concurrent writes keep invalidating its plan.
 const PLANS_MAX: usize = 32;
