@@ -24,7 +24,7 @@ pub(crate) struct Dials {
 }
 
 impl Dials {
-    /// Awaits an attempt. If it is dropped, it counts as failed.
+    /// Awaits an attempt. An attempt that is dropped counts as failed, but not as rejected.
     pub(crate) async fn attempt<T, E>(&self, dial: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         self.since.lock().get_or_insert_with(TypeConfig::now);
         let result = dial.await;

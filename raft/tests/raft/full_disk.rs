@@ -1,4 +1,5 @@
-//! Tests of a replica whose disk is nearly full, among others with room: the alarms, and which replica leads then.
+//! Tests of a replica whose disk is nearly full while the other replicas have room: the alarms, and which replica leads
+//! then.
 //!
 //! The *reserve* is the space that should stay free on each disk. While any voter has less, the leader refuses new
 //! objects, unless their transaction sets `uses_reserve`.

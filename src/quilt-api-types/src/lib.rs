@@ -1,9 +1,9 @@
 //! The requests and responses of the Quilt API, for the server, the agent and the command line.
 //!
 //! - The OpenAPI document is derived from these types, so their doc comments are written for users of the API. A type
-//!   without a doc comment only wraps other types, and the reference shows its fields in place.
+//!   without a doc comment only wraps other types, and the API reference shows its fields in place.
 //! - Every optional field of a request is an `Option`, and [`request_body`] leaves out those that are `None`. The server
-//!   reports mistyped fields in the order of their declaration.
+//!   reports fields of the wrong type in the order of their declaration.
 //! - Responses have `#[serde(default)]`, so that clients can read the responses of earlier releases.
 //!
 //! Each module holds the types of one group of routes. Read `service` (errors), `clusters`, `nodes` and `workloads`

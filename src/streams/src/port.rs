@@ -12,8 +12,8 @@ use crate::progress::{LINGER, closed, timeout_after};
 /// After one side has ended its direction, the other may still send. If that other side is silent for this long, it is
 /// taken to have finished too.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// How much output of a port is read and discarded after the client has left and the port has all input. It is more
-/// than the buffers of a socket hold.
+/// How much output of a port is read and discarded after the client has left and all input was written to the port. It
+/// is more than the buffers of a socket hold.
 const DISCARDED_BYTES_MAX: u64 = 16 << 20;
 const READ_BYTES: usize = 32 << 10;
 

@@ -49,7 +49,8 @@ impl Change {
         }
     }
 
-    /// Whether the change must survive a crash. Losing a purge or the committed entry does no harm.
+    /// Whether the change must survive a crash. Losing a purge, or the stored position of the last committed entry,
+    /// does no harm.
     fn must_sync(&self) -> bool {
         matches!(self, Self::Append(_) | Self::Vote(_) | Self::TruncateFrom(_) | Self::ResolveLoss { .. })
     }

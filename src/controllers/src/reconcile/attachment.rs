@@ -29,7 +29,8 @@ const PLUGIN: &str = "kubernetes.io/csi/";
 /// even if the node has not unmounted them.
 const UNMOUNT_SECS_MAX: u64 = 360;
 
-/// A volume of a CSI driver other than quiltd's built-in one, whose volumes are directories that need no attaching.
+/// A volume of a CSI driver other than quiltd's built-in one. The built-in driver's volumes are directories that need
+/// no attaching.
 #[derive(Clone, Copy)]
 struct CsiVolume<'a> {
     object: &'a Object,

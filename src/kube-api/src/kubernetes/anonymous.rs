@@ -64,8 +64,8 @@ pub(crate) fn address(request: &Parts) -> Option<Authority> {
 }
 
 /// Serves `cluster-info` with the address that the client has used, because `kubeadm join` passes that address on to
-/// the kubelet. The CA in it is the same for every address, so an attacker cannot use it to direct a node to another
-/// server.
+/// the kubelet. The CA in `cluster-info` is the same for every address, so an attacker cannot use a false address to
+/// direct a node to another server.
 pub(crate) async fn cluster_info(request: &KubeRequest, address: Option<Authority>) -> Result<Response<Body>, Problem> {
     let api = &request.api;
     let (_, name) = CLUSTER_INFO;

@@ -8,7 +8,7 @@ use crate::kinds::crd::structural::{Additional, Structural};
 /// is refused later.
 const BYTES_MAX: usize = 4 << 20;
 
-/// Sets absent fields to their default, and also nulls that the schema does not allow. Idempotent.
+/// Sets each field to its default if it is absent, or null although the schema does not allow that. Idempotent.
 pub fn fill(schema: &Structural, object: &mut Value) {
     let mut budget = BYTES_MAX;
     fill_value(schema, object, &mut budget);

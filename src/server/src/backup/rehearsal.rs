@@ -14,7 +14,7 @@ use super::settings::{CheckedChange, RESOURCE, Settings};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether the marker file still exists, so that the settings may not say read-only yet.
+/// Whether the marker file still exists. If it does, the settings might not say read-only yet.
 pub(super) fn is_pending(data_dir: &Path) -> bool {
     data_dir.join(REHEARSAL_FILE).try_exists().unwrap_or(true)
 }

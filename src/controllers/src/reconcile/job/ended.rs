@@ -63,7 +63,7 @@ impl Ended {
         !matches!(self.end, End::Success | End::Dismissed | End::Failure(Action::Ignore))
     }
 
-    /// Returns the failures of the Pod's index, including its own: those that count, and those that are ignored.
+    /// Returns the failures of the Pod's index, including this Pod's: those that count, and those that are ignored.
     pub(super) fn failures_of_index(&self) -> (i64, i64) {
         let before = |name| self.pod.annotation(name).and_then(|count| count.parse().ok()).unwrap_or(0_i64).max(0);
         let counted = before(FAILURES);
