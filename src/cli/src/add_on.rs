@@ -27,7 +27,7 @@ pub(crate) struct AddOn {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// List the built-in add-ons, and whether the cluster has them.
+    /// List the built-in add-ons, and whether each is enabled in the cluster.
     #[command(after_help = "Examples:\n  quiltd addon list\n  quiltd addon list --cluster prod -o json")]
     List {
         #[command(flatten)]
@@ -39,7 +39,7 @@ enum Verb {
         /// Name of the add-on.
         name: BuiltIn,
     },
-    /// Delete the objects of an add-on. Its CRDs stay, with your objects of their kinds. Asks for confirmation.
+    /// Delete the objects of an add-on. Its CRDs and your custom resources stay. Asks for confirmation.
     #[command(after_help = "Examples:\n  quiltd addon disable traefik --yes")]
     Disable {
         /// Name of the add-on.
@@ -47,7 +47,7 @@ enum Verb {
         #[command(flatten)]
         confirm: Confirm,
     },
-    /// Print the manifest of an add-on. If you apply a copy, leave out the CRDs that the cluster has.
+    /// Print the manifest of an add-on. If you apply it yourself, leave out the CRDs that the cluster already has.
     #[command(after_help = "Examples:\n  quiltd addon show traefik > traefik.yaml")]
     Show {
         /// Name of the add-on.

@@ -25,8 +25,8 @@ const DATA_DIR: &str = "/var/lib/quilt-agent";
 
 /// Join this host to a Quilt cluster as a node, and run the pods scheduled on it.
 ///
-/// The agent learns all replicas from any one of them, and fails over by itself. Its identity is stored in the data
-/// directory: after a restart it is the same node, and needs no join token.
+/// The agent learns the addresses of all replicas of the control plane from any one of them, and fails over by itself.
+/// Its identity is stored in the data directory: after a restart the host is the same node, and needs no join token.
 #[derive(Debug, clap::Args)]
 #[command(
     mut_args(|flag| Role::Agent.add_variable(flag)),
@@ -65,7 +65,7 @@ pub(crate) struct Agent {
     /// IP address of the node; detected by default.
     #[arg(long, visible_alias = "node-ip", value_name = "IP")]
     address: Option<IpAddr>,
-    /// Port for logs of containers and connections to them; 0 picks a free one.
+    /// Port on which the agent serves container logs and connections to containers; 0 picks a free port.
     #[arg(long, default_value_t = 0, value_name = "PORT")]
     kubelet_port: u16,
     /// Address to serve the agent's /metrics on over plain HTTP, without credentials.
@@ -84,8 +84,8 @@ pub(crate) struct Agent {
 enum Command {
     /// Remove all that a stopped agent has made on this host: its pods, images, network and data.
     ///
-    /// The data of claims on this node is deleted too. The node stays in its cluster until kubectl delete node removes
-    /// it.
+    /// The data of PersistentVolumeClaims on this node is deleted too. The node stays in its cluster until you run
+    /// kubectl delete node.
     #[command(after_help = "Examples:\n  quiltd agent reset\n  quiltd agent reset --data-dir edge-1 --yes")]
     Reset {
         /// Data directory of the agent.
@@ -111,7 +111,7 @@ struct ContainerFlags {
     /// Port of the DNS server for pods, on the first address of the node's subnet; 1053 by default.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     dns_port: Option<u16>,
-    /// Limit for all that pods send off the node, in Mbit/s; 0, the default, means no limit.
+    /// Limit for the total traffic that pods send off the node, in Mbit/s; 0, the default, means no limit.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(..=1_000_000))]
     egress_limit_mbit: Option<u32>,
     /// Use VXLAN also to nodes on the same link, for networks that drop packets with the addresses of pods.
@@ -123,24 +123,26 @@ struct ContainerFlags {
     /// Sysctls that pods may set besides the safe ones, such as `net.core.somaxconn,kernel.msg*`.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = node::parse_sysctl)]
     allowed_unsafe_sysctls: Vec<String>,
-    /// Run containers that name no seccomp profile without one, as a kubelet does by default.
+    /// Apply no seccomp profile to containers that name none, as a kubelet does by default.
     #[arg(long)]
     no_default_seccomp: bool,
     /// File with the name servers and search domains for pods, in place of /etc/resolv.conf.
     #[arg(long, value_name = "FILE")]
     resolv_conf: Option<PathBuf>,
-    /// When pods are evicted; by default `memory.available<100Mi,nodefs.available<5%,nodefs.inodesFree<5%`. Empty for
-    /// never.
+    /// Thresholds at which pods are evicted; by default
+    /// `memory.available<100Mi,nodefs.available<5%,nodefs.inodesFree<5%`. Empty for never.
     #[arg(long, value_name = "THRESHOLDS")]
     eviction_hard: Option<String>,
     /// Remove unused images when their disk is this full; 85 by default, and 100 for never.
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     image_gc_threshold: Option<u8>,
-    /// What pods may not request, because the host needs it, such as `cpu=500m,memory=1Gi,ephemeral-storage=5Gi`.
+    /// Resources that are reserved for the host and that pods cannot request, such as
+    /// `cpu=500m,memory=1Gi,ephemeral-storage=5Gi`.
     #[arg(long, value_name = "AMOUNTS", value_delimiter = ',', value_parser = reserved_amount)]
     system_reserved: Vec<(String, Quantity)>,
-    /// When the host shuts down, or with --on-shutdown stop, end all pods within this time, so that they are replaced
-    /// at once. By default they start again with the host. Keep it below the unit's `TimeoutStopSec`.
+    /// When the host shuts down, or the agent stops with --on-shutdown stop, end all pods within this time, so that
+    /// they are replaced at once. By default pods start again with the host. Keep the time below the systemd unit's
+    /// `TimeoutStopSec`.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     shutdown_grace_period: Option<Duration>,
 }
@@ -216,9 +218,9 @@ enum Runtime {
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Shutdown {
-    /// Leave them running; the agent finds them again when it restarts.
+    /// Leave the pods running; the agent finds them again when it restarts.
     Leave,
-    /// Terminate them, within their grace period.
+    /// Terminate the pods, within their grace period.
     Stop,
 }
 

@@ -22,8 +22,8 @@ use crate::listing::{cell, timestamp};
 
 /// Create, list and delete Quilt clusters, and manage join tokens for nodes.
 ///
-/// --token-file names the key of the tenant that owns the cluster; only set needs the admin key. A cluster is given by
-/// its name or its ID.
+/// --token-file names the key of the tenant that owns the cluster; only quiltd cluster set needs the admin key. A
+/// cluster is given by its name or its ID; set takes only the ID.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd cluster create prod --pod-cidr 10.42.0.0/16 --node-cidr-prefix 24 --token-file acme.key\n  quiltd cluster join-token prod --token-file acme.key -o jsonpath={.join_token} > join.token"
@@ -55,18 +55,18 @@ enum ClusterVerb {
         /// Prefix length of the part of --pod-cidr that each node gets.
         #[arg(long, default_value_t = clusters::NODE_CIDR_PREFIX, value_name = "BITS")]
         node_cidr_prefix: u8,
-        /// Delete the cluster after this time, such as 2h; by default it stays.
+        /// Delete the cluster after this time, such as 2h; by default the cluster does not expire.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         ttl: Option<Duration>,
     },
     /// List the tenant's clusters.
     #[command(after_help = "Examples:\n  quiltd cluster list --token-file acme.key\n  quiltd cluster list -o json")]
     List {
-        /// List the deleted ones that can be undeleted instead.
+        /// List instead the deleted clusters that can still be undeleted.
         #[arg(long)]
         deleted: bool,
     },
-    /// Create a join token, with which hosts join a cluster as nodes. It is shown once.
+    /// Create a join token, with which hosts join a cluster as nodes. The token is shown once.
     #[command(
         after_help = "Examples:\n  quiltd cluster join-token default\n  quiltd cluster join-token prod --uses 20 --ttl 2h -o jsonpath={.join_token} > join.token"
     )]
@@ -105,10 +105,11 @@ enum ClusterVerb {
         /// Time without a heartbeat after which a node is marked not ready.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         node_timeout: Option<Duration>,
-        /// Time from when a node is marked not ready until its placements move to other nodes.
+        /// Time from when a node is marked not ready until the Pods of Quilt workloads move to other nodes.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         placement_grace: Option<Duration>,
-        /// Like --placement-grace, for new Kubernetes Pods without tolerations of their own.
+        /// Time from when a node is marked not ready until its Kubernetes Pods are evicted. Applies to new Pods without
+        /// tolerations of their own.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         pod_toleration: Option<Duration>,
     },
@@ -123,12 +124,12 @@ enum ClusterVerb {
         #[command(flatten)]
         deletion: Deletion,
     },
-    /// Bring back a cluster that was deleted within the last day, with everything in it and without a time to live.
+    /// Bring back a cluster that was deleted within the last day, with everything in it. Its --ttl no longer applies.
     #[command(after_help = "Examples:\n  quiltd cluster undelete prod\n  quiltd cluster undelete prod --name prod-old")]
     Undelete {
-        /// Name or ID of the deleted cluster. Of several with one name, the last deleted is taken.
+        /// Name or ID of the deleted cluster. If several have this name, the one deleted last is taken.
         cluster: String,
-        /// Another name for it, if its own is in use.
+        /// New name for the cluster, if its old name is in use.
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
     },

@@ -110,7 +110,7 @@ pub(crate) fn undelete<D: Deleted, T: DeserializeOwned>(
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Deletion {
-    /// Delete it for good, also if it is deleted already. Otherwise it can be undeleted for a day.
+    /// Delete for good, even what is already deleted and still kept. By default a deletion can be undone for a day.
     #[arg(long)]
     now: bool,
     /// Print what would be deleted, and delete nothing.

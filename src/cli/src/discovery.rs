@@ -11,7 +11,7 @@ pub(crate) struct DiscoveryOptions {
     /// Use only the replicas in --address, and learn no others from them.
     #[arg(long, global = true, env = "QUILTD_NO_DISCOVERY", value_parser = clap::builder::BoolishValueParser::new())]
     pub(crate) no_discovery: bool,
-    /// Directory for the learned replicas; ~/.local/state/quiltd by default.
+    /// Directory for the addresses of replicas that commands have learned; ~/.local/state/quiltd by default.
     #[arg(long, global = true, env = "QUILTD_STATE_DIR", value_name = "DIR")]
     state_dir: Option<PathBuf>,
 }

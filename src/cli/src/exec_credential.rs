@@ -37,10 +37,10 @@ const PORTS: std::ops::Range<u16> = 20_000..30_000;
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Start the proxy of a kubeconfig that was made with --failover, and print its credential.
+/// Start the proxy of a kubeconfig that was made with --failover, and print the kubeconfig's credential.
 ///
-/// kubectl, Helm and other clients run this command by themselves. The proxy listens at the server of the kubeconfig,
-/// and logs to a file in --state-dir.
+/// kubectl, Helm and other clients run this command by themselves. The proxy listens at the kubeconfig's server
+/// address, forwards connections to a working replica, and logs to a file in --state-dir.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd exec-credential --address https://cp-1:6443\n  quiltd exec-credential --address https://cp-1:6443 -- kubectl oidc-login get-token"

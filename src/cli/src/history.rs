@@ -18,7 +18,8 @@ const PAGE_MAX: usize = 1_000;
 
 /// Show who changed what and when, field by field, the newest change first.
 ///
-/// It shows the kinds that you may list, and no values of Secrets. Events and Leases are shown only if they are named.
+/// Shows only the kinds that you may list, and no values of Secrets. Events and Leases are shown only if you name them
+/// as KIND.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd history\n  quiltd history --namespace shop --since 10m\n  \
                         quiltd history deployment/web --namespace shop\n  quiltd history pods --system --status")]
@@ -29,13 +30,14 @@ pub(crate) struct History {
     /// Only this namespace; by default all.
     #[arg(short, long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     namespace: Option<String>,
-    /// Only changes after this: a duration ago, a time such as 2026-01-31T12:00:00Z, or a revision.
+    /// Only changes after this point: a duration ago such as 10m, a time such as 2026-01-31T12:00:00Z, or a revision (a
+    /// resourceVersion).
     #[arg(long, default_value = "1h", value_name = "POINT")]
     since: String,
-    /// Also show changes of the status.
+    /// Also show changes to the status of objects.
     #[arg(long)]
     status: bool,
-    /// Also show what controllers, the scheduler and nodes changed. For a named object that is always shown.
+    /// Also show what controllers, the scheduler and nodes changed. With KIND/NAME, their changes are always shown.
     #[arg(long)]
     system: bool,
     /// The most changes to show; 0 for all.
@@ -43,8 +45,8 @@ pub(crate) struct History {
     limit: usize,
     #[command(flatten)]
     output: Output,
-    /// Ask through kubectl, as the user and in the cluster of this kubeconfig. Without a login and connection options,
-    /// the kubeconfig of kubectl is used.
+    /// Ask through kubectl, as the user and in the cluster of this kubeconfig. If there is neither a stored login nor a
+    /// connection option, the kubeconfig of kubectl is used.
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     #[command(flatten)]

@@ -21,7 +21,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Import, list and remove the images of an agent on this host.
 ///
-/// The agent must run with --runtime cri. After `. DIR/env`, the commands act on all agents of quiltd dev.
+/// The agent must run with --runtime cri. In a shell that has run `. DIR/env` for the directory of quiltd dev, the
+/// commands act on all agents of quiltd dev.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd image import app.tar\n  quiltd image list")]
 pub(crate) struct Image {
@@ -46,7 +47,7 @@ enum Command {
     Import {
         /// Archive from docker save or in the OCI format, plain or compressed with gzip; - for standard input.
         file: PathBuf,
-        /// Name for the image of an archive that has only one.
+        /// Name to give the image; the archive must contain only one image.
         #[arg(long, value_name = "IMAGE")]
         name: Option<String>,
     },

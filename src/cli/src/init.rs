@@ -33,7 +33,7 @@ pub(crate) struct Init {
     #[arg(long, required = true, value_delimiter = ',', value_parser = member, value_name = "N=HOST:PORT")]
     initial_cluster: Vec<(ReplicaId, String)>,
     /// Additional name or IP address for the certificates of all replicas, also of later ones; repeatable. Each
-    /// replica has its own from --initial-cluster.
+    /// certificate also has its replica's host from --initial-cluster.
     #[arg(long, value_delimiter = ',', value_parser = names::parse, value_name = "HOST")]
     name: Vec<String>,
     /// New directory to write to.

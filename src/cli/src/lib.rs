@@ -127,7 +127,7 @@ enum Command {
     Version(version::Version),
 }
 
-/// Lets a command have a second name.
+/// Lets a command have a second name: `quiltd backup` and `quiltd operator snapshot` are two names of one command.
 trait RenameExamples {
     /// Replaces `old` with `new` in the examples of this command and of those below it.
     fn rename_examples(self, old: &str, new: &str) -> Self;

@@ -23,7 +23,7 @@ use crate::{find, wait};
 
 /// List, watch, cordon, drain and delete the nodes of a cluster.
 ///
-/// A node is given by its name or its ID. Hosts join as nodes with quiltd agent and a token of quiltd cluster
+/// A node is given by its name or its ID. Hosts join as nodes with quiltd agent and a token from quiltd cluster
 /// join-token.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -43,7 +43,7 @@ enum NodeVerb {
     /// List nodes, oldest first.
     #[command(after_help = "Examples:\n  quiltd node list\n  quiltd node list -o wide")]
     List,
-    /// Show a node and the placements on it.
+    /// Show a node and the placements (Pods) on it.
     #[command(after_help = "Examples:\n  quiltd node get node-1\n  quiltd node get node-1 -o yaml")]
     Get {
         /// Name or ID of the node.
@@ -55,14 +55,14 @@ enum NodeVerb {
         /// Names or IDs of nodes; all by default.
         nodes: Vec<String>,
     },
-    /// Schedule no new placements on a node, and leave those that it has. quiltd node uncordon ends this.
+    /// Schedule no new Pods on a node, until quiltd node uncordon. The Pods on the node stay.
     #[command(after_help = "Examples:\n  quiltd node cordon node-1")]
     Cordon {
         /// Names or IDs of the nodes.
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Move all placements to other nodes, and schedule no new ones. quiltd node uncordon ends this.
+    /// Move all Pods of a node to other nodes, and schedule no new ones there until quiltd node uncordon.
     #[command(
         after_help = "Examples:\n  quiltd node drain node-1\n  quiltd node drain node-1 --wait --wait-timeout 10m"
     )]
@@ -77,15 +77,15 @@ enum NodeVerb {
         #[arg(long, alias = "patience", default_value = "5m", value_parser = duration, value_name = "DURATION")]
         wait_timeout: Duration,
     },
-    /// Schedule placements on a drained or cordoned node again.
+    /// Schedule Pods on a drained or cordoned node again.
     #[command(after_help = "Examples:\n  quiltd node uncordon node-1")]
     Uncordon {
         /// Names or IDs of the nodes.
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Delete a node. Its placements move at once, and its host can join again only with a join token. Asks for
-    /// confirmation.
+    /// Delete a node. Its Pods move to other nodes at once, and its host can join again only with a join token. Asks
+    /// for confirmation.
     #[command(after_help = "Examples:\n  quiltd node delete node-1\n  quiltd node delete node-1 node-2 --yes")]
     Delete {
         /// Names or IDs of the nodes.

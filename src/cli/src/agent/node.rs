@@ -16,16 +16,16 @@ pub(super) struct NodeFlags {
     /// Label of the node; repeatable.
     #[arg(long, value_delimiter = ',', value_parser = parse_label, value_name = "KEY=VALUE")]
     node_label: Vec<(String, String)>,
-    /// Taint of the node, which it has before its first pod; repeatable.
+    /// Taint that the node has before any pod is scheduled on it; repeatable.
     #[arg(long, value_delimiter = ',', value_parser = parse_taint, value_name = "KEY[=VALUE]:EFFECT")]
     node_taint: Vec<Taint>,
-    /// Address at which clients from outside reach the node. Load balancers list it.
+    /// Address at which clients from outside reach the node. Services of type LoadBalancer list this address.
     #[arg(long, value_name = "IP")]
     node_external_ip: Option<IpAddr>,
-    /// How many pods the node takes.
+    /// Maximum number of pods on the node.
     #[arg(long, default_value_t = AgentOptions::DEFAULT_PODS_MAX, value_parser = clap::value_parser!(u16).range(1..), value_name = "N")]
     max_pods: u16,
-    /// Directory below which the data of claims is kept; the data directory by default.
+    /// Directory below which the data of PersistentVolumeClaims is kept; the data directory by default.
     #[arg(long, value_name = "DIR")]
     default_local_storage_path: Option<PathBuf>,
 }

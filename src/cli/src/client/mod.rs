@@ -35,8 +35,8 @@ pub(crate) const ADMIN_KEY_PREFIX: &str = "qa_";
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Connection options")]
 pub(crate) struct Connection {
-    /// URL of a replica; several, separated by commas or by repeating the flag, are tried in order, and then the other
-    /// replicas that they have reported.
+    /// URL of a replica; several are separated by commas, or the flag is repeated. They are tried in order, and then
+    /// the other replicas that they have reported.
     #[arg(
         long,
         global = true,
@@ -47,14 +47,14 @@ pub(crate) struct Connection {
         value_name = "URL"
     )]
     pub(crate) address: Vec<String>,
-    /// CA certificate of the control plane, PEM. Without it, what quiltd login has stored is used.
+    /// CA certificate of the control plane, PEM. Without this flag, the login stored by quiltd login is used.
     #[arg(long, global = true, env = "QUILTD_CA", value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
     /// File with the API key: the admin key, or for a tenant's clusters a key or token of the tenant.
     #[arg(long, global = true, env = "QUILTD_TOKEN_FILE", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// File with a tenant's API key, for requests that need one while --token-file has the admin key; without it, they
-    /// are made as the tenant named default.
+    /// File with a tenant's API key, for requests that need one while --token-file has the admin key. By default such
+    /// requests are made as the tenant named default.
     #[arg(long, global = true, env = "QUILTD_TENANT_KEY_FILE", value_name = "FILE")]
     pub(crate) tenant_key_file: Option<PathBuf>,
     /// How long to wait for a response, such as 500ms, 5s or 2m.

@@ -24,9 +24,9 @@ enum Verb {
         after_help = "Examples:\n  quiltd config show\n  quiltd config show agent -o json\n  quiltd config show --config new.yaml"
     )]
     Show {
-        /// Whose configuration: server or agent. By default the server's, unless only the agent has a file.
+        /// Whose configuration to show: server or agent. By default the server's, unless only the agent has a file.
         role: Option<Role>,
-        /// Another configuration file than that in /etc/quiltd.
+        /// Configuration file to read instead of the one in /etc/quiltd.
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         #[command(flatten)]

@@ -34,7 +34,7 @@ pub(crate) struct Dev {
     #[arg(long)]
     restart: bool,
     /// How Pods run: process, simulated, cri for containers, or auto for containers where this host allows them. By
-    /// default as in the last run in DIR, or process.
+    /// default the runtime of the last run in DIR, or else process.
     #[arg(long, value_enum)]
     runtime: Option<RuntimeChoice>,
     /// File with the mirrors, CAs and logins of registries, as for quiltd agent.
@@ -52,7 +52,7 @@ pub(crate) struct Dev {
     /// Raft port of replica 1; the other replicas use the ports after it. 0 picks free ports.
     #[arg(long, default_value_t = 7443, value_name = "PORT")]
     peer_port: u16,
-    /// Start the replicas with --kv-api.
+    /// Make the replicas also serve a plain key-value API for operators and benchmarks.
     #[arg(long)]
     kv_api: bool,
     /// Record requests by this audit policy. The logs are DIR/replica-N/audit/audit.log.

@@ -23,7 +23,7 @@ pub(crate) enum RuntimeChoice {
     Simulated,
     /// Run containers from images, with each agent in a network namespace; needs root and containerd.
     Cri,
-    /// cri where this host allows it, and process otherwise.
+    /// Use cri if this host can run containers, and process otherwise.
     Auto,
 }
 

@@ -55,13 +55,13 @@ fn loopback(text: &str) -> Result<SocketAddr, String> {
 
 /// Print a kubeconfig for the built-in cluster or for a Quilt cluster.
 ///
-/// It contains what is in --token-file: the admin key, or an API key or token of a tenant. With --user it contains a
-/// new client certificate instead, for which the key in --token-file is only used to request and approve it. What the
-/// user may do is up to the roles of the cluster. With a COMMAND, clients run that command to get their credential, and
-/// no key is needed.
+/// The kubeconfig contains what is in --token-file: the admin key, or an API key or token of a tenant. With --user it
+/// contains a new client certificate instead, and the key in --token-file is only used to request and approve the
+/// certificate. The cluster's RBAC roles decide what the user may do. With a COMMAND, clients run that command to get
+/// their credential, and no key is needed.
 ///
-/// Its server is the control plane's shared name if there is one, or else the first --address. With --failover it is a
-/// local proxy, which clients start by themselves.
+/// The kubeconfig's server is the name set with quiltd operator endpoint set, or else the first --address. With
+/// --failover the server is a local proxy, which clients start by themselves.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd kubeconfig --ca ca.crt --token-file admin.key > admin.kubeconfig\n  quiltd kubeconfig --failover --ca ca.crt --token-file admin.key > admin.kubeconfig\n  quiltd kubeconfig --failover --ca ca.crt -- kubectl oidc-login get-token --oidc-issuer-url=https://login.example.com --oidc-client-id=kubernetes\n  quiltd kubeconfig --user jane --group dev --ttl 8h --ca ca.crt --token-file admin.key > jane.kubeconfig\n  quiltd kubeconfig --cluster 5f5c6f0e-2f5b-4b61-8d39-a7d2d0f3a111 --ca ca.crt --token-file api.key"
@@ -79,7 +79,7 @@ pub(crate) struct Kubeconfig {
     /// How long the certificate is valid, from 10m to 8760h.
     #[arg(long, default_value = "8h", value_parser = validity, value_name = "DURATION", requires = "user")]
     ttl: Duration,
-    /// Let clients survive the failure of a replica; they need quiltd on their host.
+    /// Connect through a local proxy, so that clients survive the failure of a replica; they need quiltd on their host.
     #[arg(long)]
     failover: bool,
     /// Loopback address of the proxy; by default a port that is always the same for this control plane.

@@ -29,24 +29,24 @@ use crate::setup_token::{Purpose, Reached, SetupToken};
 /// ~/.config/quiltd, and used by every command that is given no --ca. Your kubeconfig gets a context that survives the
 /// failure of a replica.
 ///
-/// Without a token it stores the connection options. So it also switches to another stored --context, takes a new
-/// --address, and fetches a CA that was replaced.
+/// Without a token, the command stores the connection options. Use this form also to switch to another stored
+/// --context, to store a new --address, or to fetch the new CA after a replacement.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd login --join-file -\n  quiltd login --join-file login.token --context staging\n  quiltd login --address https://cp-1:6443 --ca ca.crt --token-file admin.key\n  quiltd login --context staging"
 )]
 pub(crate) struct Login {
-    /// File with a token of quiltd setup token login, or - for standard input.
+    /// File with a login token, as printed by quiltd setup token login, or - for standard input.
     #[arg(long, value_name = "FILE")]
     join_file: Option<PathBuf>,
     /// Name of this login and of its context in the kubeconfig; by default the current one, or quilt for the first
-    /// login. All commands read QUILTD_CONTEXT.
+    /// login. QUILTD_CONTEXT chooses the login for other commands too.
     #[arg(long, env = stored::CONTEXT, value_parser = context_name, value_name = "NAME")]
     context: Option<String>,
-    /// Name of the new key, for its list and the audit log; USER@HOST by default.
+    /// Name of the new key, for quiltd operator keys list and the audit log; USER@HOST by default.
     #[arg(long, requires = "join_file", value_name = "NAME")]
     name: Option<String>,
-    /// Kubeconfig to add the context to; by default that of kubectl.
+    /// Kubeconfig to add the context to; by default the one that kubectl uses.
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     #[command(flatten)]

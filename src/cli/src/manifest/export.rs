@@ -10,7 +10,8 @@ use crate::scope::Scope;
 
 /// Print the Kubernetes objects of an application, so that quiltd apply can create them again.
 ///
-/// Fields that the control plane sets are left out, and so are Secrets without --include-secrets.
+/// An application is the set of objects that were applied with the same --application. Fields that the control plane
+/// sets are left out, and so are Secrets without --include-secrets.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd export > default.yaml\n  quiltd export --application shop --include-secrets -o json > shop.json"

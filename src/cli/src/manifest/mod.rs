@@ -32,7 +32,7 @@ struct Files {
     /// Also read the subdirectories of directories.
     #[arg(short = 'R', long)]
     recursive: bool,
-    /// Application to which the objects belong.
+    /// Application to which the objects belong: a name for a set of objects that are applied and pruned together.
     #[arg(long, default_value = "default", value_name = "NAME")]
     application: String,
     /// Namespace of objects that name none; `default` by default.
@@ -122,7 +122,7 @@ impl Apply {
     }
 }
 
-/// Show what apply would change. Changes nothing.
+/// Show what quiltd apply would change. Changes nothing.
 ///
 /// Exit code 0 if nothing would change, 1 if something would, and above 1 after an error.
 #[derive(Debug, clap::Args)]

@@ -27,7 +27,7 @@ enum AuditVerb {
         after_help = "Examples:\n  quiltd operator audit check /var/log/quiltd/audit.log\n  quiltd operator audit check /var/log/quiltd/audit-*.log /var/log/quiltd/audit.log"
     )]
     Check {
-        /// Files of one replica, oldest first.
+        /// Audit log files of one replica, oldest first.
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },

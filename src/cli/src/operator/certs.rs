@@ -49,7 +49,7 @@ enum CertsVerb {
     /// Make all replicas renew their certificates within seconds. Open connections continue.
     ///
     /// With --replace-cas the CAs are replaced too, which also happens by itself, years before they expire. Clients
-    /// that only trust the earlier CA are served until it expires. Give them the new ca.crt before that.
+    /// that only trust the earlier CA are served until that CA expires. Give them the new ca.crt before then.
     #[command(
         after_help = "Examples:\n  quiltd operator certs rotate --ca ca.crt --token-file admin.key\n  quiltd operator certs rotate --replace-cas --ca ca.crt --token-file admin.key"
     )]
@@ -69,7 +69,7 @@ enum CertsVerb {
         #[command(flatten)]
         confirm: Confirm,
     },
-    /// Stop trusting the CAs that were replaced. Clients that only know those are refused from then on.
+    /// Stop trusting the CAs that were replaced. Clients that only know a replaced CA are refused from then on.
     #[command(after_help = "Examples:\n  quiltd operator certs retire --yes --ca ca.crt --token-file admin.key")]
     Retire {
         #[command(flatten)]

@@ -24,10 +24,11 @@ const PATH: &str = "/api/admin/endpoint";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Give all replicas a shared name: that of a load balancer, a DNS name with a record for each, or a floating address.
+/// Give all replicas a shared name: a load balancer's name, a DNS name with a record for each replica, or a floating IP
+/// address that one replica at a time holds.
 ///
 /// The names are in the replicated state. Every replica puts them into its certificate within seconds and without a
-/// restart, also one that joins or is restored later.
+/// restart. So does a replica that joins or is restored later.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd operator endpoint set api.example.org\n  quiltd operator endpoint list")]
 pub(crate) struct Endpoint {
@@ -44,11 +45,11 @@ enum EndpointVerb {
         after_help = "Examples:\n  quiltd operator endpoint set api.example.org\n  quiltd operator endpoint set 10.0.0.100:443\n  quiltd operator endpoint set --vip 10.0.0.100"
     )]
     Set {
-        /// DNS name or IP address, with :PORT if that is not the port of the replicas.
+        /// DNS name or IP address, with :PORT if clients use another port than the replicas' API port.
         #[arg(value_parser = endpoint, required_unless_present = "vip")]
         name: Option<(String, Option<NonZeroU16>)>,
-        /// Let one ready replica at a time hold this unused IPv4 address of their network. Kubeconfigs use it, unless
-        /// a name is given too.
+        /// Let one ready replica at a time hold this unused IPv4 address of the replicas' network. New kubeconfigs use
+        /// the address, unless a name is given too.
         #[arg(long, value_parser = quilt_host::machine::parse_floating_address, value_name = "IP")]
         vip: Option<Ipv4Addr>,
         #[command(flatten)]
@@ -63,7 +64,7 @@ enum EndpointVerb {
         #[command(flatten)]
         output: Output,
     },
-    /// List the shared names, and which replica holds the floating address.
+    /// List the shared names, and which replica holds the floating address (set --vip).
     #[command(
         visible_alias = "show",
         after_help = "Examples:\n  quiltd operator endpoint list\n  quiltd operator endpoint list -o jsonpath={.url}"
@@ -72,8 +73,8 @@ enum EndpointVerb {
         #[command(flatten)]
         output: Output,
     },
-    /// Take a name out of the certificates, or give up the floating address. Clients that use it can no longer connect.
-    /// Asks for confirmation.
+    /// Take a name out of the certificates, or give up the floating address. Clients that use the name or address can
+    /// no longer connect. Asks for confirmation.
     #[command(after_help = "Examples:\n  quiltd operator endpoint remove api.example.org --yes")]
     Remove {
         /// DNS name or IP address, as listed.

@@ -50,7 +50,8 @@ enum KeysVerb {
     Create {
         /// Name of the key, for lists and the audit log.
         name: String,
-        /// What the key may do: everything, or read all but Secrets, backups and the root key.
+        /// What the key may do: admin allows everything, and view allows reading all but Secrets, backups and the root
+        /// key.
         #[arg(long, default_value = "admin", value_parser = role_parser())]
         role: AdminRole,
         /// How long the key is valid, such as 8h. By default it does not expire.
@@ -70,7 +71,7 @@ enum KeysVerb {
     /// The last key with the role admin that does not expire cannot be revoked.
     #[command(after_help = "Examples:\n  quiltd operator keys revoke first --yes")]
     Revoke {
-        /// Name or ID, as shown by list.
+        /// Name or ID, as shown by quiltd operator keys list.
         key: String,
         /// Only show what would be revoked.
         #[arg(long)]
@@ -78,7 +79,8 @@ enum KeysVerb {
         #[command(flatten)]
         confirm: Confirm,
     },
-    /// Save the root key, with those that it has replaced. No backup can be restored without it.
+    /// Save the root key, with the earlier root keys that it has replaced. No backup can be restored without its root
+    /// key.
     #[command(after_help = "Examples:\n  quiltd operator keys export root.key")]
     Export {
         /// File to write, or - for standard output. Only an earlier export of this control plane is overwritten.
@@ -87,7 +89,7 @@ enum KeysVerb {
     /// Replace the root key, and encrypt all Secrets and private keys again.
     ///
     /// All replicas have to run. The control plane does the work, and continues if this command ends. If a rotation is
-    /// under way, the command waits for that one. Export the new key afterwards.
+    /// under way, the command waits for it instead of starting another. Export the new key afterwards.
     #[command(after_help = "Examples:\n  quiltd operator keys rotate-root --yes")]
     RotateRoot {
         /// How long to wait for the end of the rotation.

@@ -30,19 +30,20 @@ pub(crate) struct Limits {
 
 #[derive(Debug, Subcommand)]
 enum LimitsVerb {
-    /// Show the limits and the rules.
+    /// Show the rate limits, and the rules that give certain users, groups or namespaces a limit of their own.
     #[command(after_help = "Examples:\n  quiltd operator limits show\n  quiltd operator limits show -o json")]
     Show,
-    /// Limit requests.
+    /// Start limiting the requests of users.
     #[command(after_help = "Examples:\n  quiltd operator limits on")]
     On,
-    /// Stop limiting the requests of users. The numbers are kept.
+    /// Stop limiting the requests of users. The configured limits are kept.
     #[command(after_help = "Examples:\n  quiltd operator limits off")]
     Off,
-    /// Change the limits. Each counts the requests of one user in one time window, unless the option says otherwise.
+    /// Change the limits. Each limit counts the requests of one user in one time window, unless the option says
+    /// otherwise.
     #[command(after_help = "Examples:\n  quiltd operator limits set --list 500 --write 200")]
     Set(Numbers),
-    /// Give certain users, groups or namespaces a limit of their own, for all classes of requests together.
+    /// Give certain users, groups or namespaces a limit of their own, for their reads, writes and deletions together.
     #[command(
         after_help = "Examples:\n  quiltd operator limits rule ci --group robots --namespace ci --requests 600\n  quiltd operator limits rule backup --user velero --unlimited"
     )]
@@ -58,10 +59,10 @@ enum LimitsVerb {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 struct Numbers {
-    /// Length of a window in seconds.
+    /// Length of the time window in which requests are counted, in seconds.
     #[arg(long, value_name = "SECONDS")]
     window: Option<u32>,
-    /// Lists.
+    /// Requests that list objects.
     #[arg(long, value_name = "N")]
     list: Option<u32>,
     /// Reads of single objects.
@@ -89,7 +90,7 @@ struct Numbers {
 
 #[derive(Debug, clap::Args)]
 struct NewRule {
-    /// Name of the rule. An existing one is replaced.
+    /// Name of the rule. An existing rule with this name is replaced.
     name: String,
     /// Name of a user; may be repeated.
     #[arg(long, value_name = "USER")]
@@ -100,7 +101,7 @@ struct NewRule {
     /// Namespace that requests are for; may be repeated.
     #[arg(long, value_name = "NAMESPACE")]
     namespace: Vec<String>,
-    /// Requests of each user in one window.
+    /// How many requests each user may send in one time window (see quiltd operator limits show).
     #[arg(long, value_name = "N", required_unless_present = "unlimited")]
     requests: Option<u32>,
     /// Set no limit.

@@ -21,7 +21,7 @@ pub(super) const PATH: &str = "/api/admin/log-level";
 
 /// Show the log level of the replicas, or change it for a while. Needs no leader.
 ///
-/// The level takes precedence over the replicas' --log, until its time ends or the replica restarts.
+/// A changed level takes precedence over a replica's --log, until the time in --for has passed or the replica restarts.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator log-level\n  quiltd operator log-level debug --for 10m\n  quiltd operator log-level quilt_raft=debug,openraft=info --replica 2\n  quiltd operator log-level --reset"

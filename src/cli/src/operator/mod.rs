@@ -1,4 +1,6 @@
 //! `quiltd operator`: administration of the control plane itself, some of it on stopped replicas.
+//!
+//! `quiltd operator snapshot` and `quiltd backup` are two names of one command.
 
 mod audit;
 mod backup;

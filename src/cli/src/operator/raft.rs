@@ -46,7 +46,7 @@ enum RaftVerb {
     Add {
         /// ID of the replica, which must never have been used before.
         id: u64,
-        /// Address at which other replicas reach it.
+        /// Address at which other replicas reach the new replica.
         #[arg(value_parser = parse_peer_address, value_name = "HOST:PORT")]
         address: String,
     },

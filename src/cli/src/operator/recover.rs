@@ -29,8 +29,8 @@ use crate::operator::restore::{self, TargetReplica, text};
 /// Recover from the permanent loss of a majority of the replicas.
 ///
 /// Stop the surviving replicas and run collect on each; run plan with the files they wrote; run apply on the replica
-/// that the plan names. Start it, run verify, and let new replicas join by token. Writes that only lost replicas had
-/// are lost: if a majority can still be started, start it instead of recovering.
+/// that the plan names. Start that replica, run verify, and let new replicas join by token. Writes that only lost
+/// replicas had are lost: if a majority can still be started, start those replicas instead of recovering.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator recover collect --data-dir /var/lib/quiltd > cp-1.json\n  quiltd operator recover plan cp-1.json cp-2.json > plan.json\n  quiltd operator recover apply plan.json --data-dir /var/lib/quiltd\n  quiltd operator recover verify plan.json --ca ca.crt --token-file admin.key"
@@ -53,12 +53,15 @@ enum RecoverVerb {
     /// nothing.
     #[command(after_help = "Examples:\n  quiltd operator recover plan cp-1.json cp-2.json > plan.json")]
     Plan {
-        /// Output of collect, one file for each survivor.
+        /// Output of quiltd operator recover collect, one file for each survivor.
         #[arg(required = true)]
         findings: Vec<PathBuf>,
     },
-    /// Start a new epoch with the chosen survivor as its first replica. Refused if a majority of the old voters
-    /// responds. Moves the old data aside, and asks for confirmation. Applying a plan again changes nothing.
+    /// Start a new epoch (a new Raft group, which old replicas cannot join) with the chosen survivor as its first
+    /// replica. Asks for confirmation.
+    ///
+    /// Refused if a majority of the old voters responds. Moves the old data aside. Applying a plan again changes
+    /// nothing.
     #[command(
         after_help = "Examples:\n  quiltd operator recover apply plan.json\n  quiltd operator recover apply plan.json --yes -o jsonpath={.epoch} --id 1 \\\n    --initial-cluster 1=10.0.0.1:7443,2=10.0.0.2:7443,3=10.0.0.3:7443"
     )]
