@@ -16,10 +16,10 @@ use crate::format::{Detail, Output};
 use crate::listing::{self, Resource, age, cell};
 use crate::scope::{Scope, TenantCluster};
 
-/// Show where the replicas of workloads run, and why one does not.
+/// Show where the replicas of workloads run, and why a replica does not run.
 ///
-/// A placement is one replica of a workload. It is given by its ID, or by the workload's name and its number, such as
-/// web/0.
+/// A placement is one replica of a workload. Name a placement by its ID, or by the workload's name and the replica's
+/// number, such as web/0.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd placement list\n  quiltd placement list --workload web --node node-1\n  quiltd placement get web/0 -o wide"
@@ -35,19 +35,19 @@ pub(crate) struct Placement {
 
 #[derive(Debug, Subcommand)]
 enum PlacementVerb {
-    /// List placements.
+    /// List placements, which are the replicas of workloads, with their states and nodes.
     #[command(after_help = "Examples:\n  quiltd placement list\n  quiltd placement list --node node-1 -o wide")]
     List {
         #[command(flatten)]
         filter: Filter,
     },
-    /// Show a placement.
+    /// Show a placement, which is one replica of a workload.
     #[command(after_help = "Examples:\n  quiltd placement get web/0\n  quiltd placement get web/0 -o yaml")]
     Get {
         /// ID of the placement, or WORKLOAD/NUMBER.
         placement: String,
     },
-    /// Print placements, and then every change, until Ctrl-C.
+    /// Print placements (the replicas of workloads), and then every change, until Ctrl-C.
     #[command(after_help = "Examples:\n  quiltd placement watch\n  quiltd placement watch --workload web -o json")]
     Watch {
         #[command(flatten)]

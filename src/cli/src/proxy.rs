@@ -19,11 +19,11 @@ use crate::discovery::{DiscoveryOptions, control_plane_name};
 /// How often the file in --ca is read again.
 const CA_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Give clients that know only one address a local one that leads to a replica that is ready.
+/// Forward connections from a local address to a replica that is ready, for clients that know only one address.
 ///
-/// It is for kubelets, kube-proxy, kubectl and other clients of the Kubernetes API. The proxy passes TLS through and
-/// holds no credential. It learns the other replicas from those in --address, and closes the connections to one that
-/// hangs or is not ready, so that clients connect again.
+/// The proxy is for kubelets, kube-proxy, kubectl and other clients of the Kubernetes API. It passes TLS through and
+/// holds no credential. It learns the other replicas from those in --address, and closes the connections to a replica
+/// that hangs or is not ready, so that clients connect again.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd proxy --address https://cp-1:6443 --ca ca.crt\n  quiltd proxy --address cp-1,cp-2,cp-3 --ca ca.crt --listen 127.0.0.1:0"

@@ -27,7 +27,7 @@ pub(crate) const METADATA: &str = "application/json;as=PartialObjectMetadata;v=v
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Connection options")]
 pub(crate) struct Scope {
-    /// Name or ID of the cluster; by default the only one that the key grants access to.
+    /// Name or ID of the cluster; by default the only cluster that your API key grants access to.
     #[arg(long, global = true, env = "QUILTD_CLUSTER", value_name = "CLUSTER")]
     pub(crate) cluster: Option<String>,
     #[command(flatten)]

@@ -34,16 +34,16 @@ pub(super) const PEER_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::
 /// Run a replica of the control plane.
 ///
 /// A single replica creates its certificates and keys at first start, with the admin key in admin.key. To start with
-/// several replicas, give each the same --initial-cluster; it is ignored once a replica has data. To add a replica to a
-/// running control plane, use --join with a replica token.
+/// several replicas, give each the same --initial-cluster; the flag is ignored once a replica has data. To add a
+/// replica to a running control plane, use --join with a replica token.
 #[derive(Debug, clap::Args)]
 #[command(
     mut_args(|flag| Role::Server.add_variable(flag)),
     after_help = "Examples:\n  quiltd server --data-dir /var/lib/quiltd\n  quiltd server --id 1 --data-dir /var/lib/quiltd --listen 10.0.0.1:6443 --peer-listen 10.0.0.1:7443 \\\n    --initial-cluster 1=10.0.0.1:7443,2=10.0.0.2:7443,3=10.0.0.3:7443\n  quiltd server --join https://10.0.0.1:6443 --token-file replica.token"
 )]
 pub(crate) struct Server {
-    /// Configuration file, whose keys are these flags; /etc/quiltd/config.yaml by default. The files in config.d beside it
-    /// override it.
+    /// Configuration file, whose keys are these flags; /etc/quiltd/config.yaml by default. Files in the directory
+    /// config.d beside it override its settings.
     #[arg(id = quilt_host::config::FILE_FLAG, long = "config", value_name = "FILE")]
     _config: Option<PathBuf>,
     /// ID of this replica; by default the one in its data directory, or 1. A replica that has lost its data needs a new
@@ -71,8 +71,8 @@ pub(crate) struct Server {
     /// The first replicas and their peer addresses, this one included; by default this replica only.
     #[arg(long, env = "QUILTD_INITIAL_CLUSTER", value_delimiter = ',', value_parser = member, value_name = "N=HOST:PORT")]
     initial_cluster: Vec<(ReplicaId, String)>,
-    /// Address at which other replicas reach this one; by default --peer-listen, or this host's address if that is
-    /// 0.0.0.0.
+    /// Address at which other replicas reach this one; by default --peer-listen, or this host's address if
+    /// --peer-listen has 0.0.0.0.
     #[arg(long, env = "QUILTD_PEER_ADVERTISE", value_parser = machine::parse_peer_address, value_name = "HOST:PORT")]
     peer_advertise: Option<String>,
     /// Additional name or IP address for this replica's certificate; repeatable. For all replicas, use quiltd operator
@@ -85,32 +85,35 @@ pub(crate) struct Server {
     /// File with the replica token that quiltd token create printed.
     #[arg(long, env = "QUILTD_REPLICA_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Also serve a plain key-value API (gRPC quilt.kv.v1) for operators and benchmarks; it needs the admin key.
+    /// Also serve a plain key-value API (gRPC quilt.kv.v1) for operators and benchmarks; requests need the admin key.
     #[arg(long, env = "QUILTD_KV_API")]
     kv_api: bool,
-    /// How much of the Raft log to retain for replicas that were offline; one that has missed more receives a snapshot.
+    /// How much of the Raft log to retain for replicas that were offline; a replica that has missed more receives a
+    /// snapshot.
     #[arg(long, env = "QUILTD_LOG_KEEP", default_value = "256MiB", value_parser = bytes, value_name = "SIZE")]
     log_keep: u64,
     /// How long earlier versions of objects are kept, from 75s to 24h, while they fit into 1 GiB. The leader's value applies.
     #[arg(long, env = "QUILTD_HISTORY_WINDOW", default_value = "1h", value_parser = super::history::parse_window, value_name = "DURATION")]
     history_window: std::time::Duration,
-    /// Memory that this replica may use; the controllers and the scheduler of a cluster that does not fit are stopped.
-    /// By default the limit of its cgroup, or the host's memory.
+    /// Memory that this replica may use; the controllers and the scheduler of a cluster that does not fit into this
+    /// memory are stopped. By default the limit of the replica's cgroup, or the host's memory.
     #[arg(long, env = "QUILTD_MEMORY_LIMIT", value_parser = bytes, value_name = "SIZE")]
     memory_limit: Option<u64>,
-    /// Where webhooks may be: a host that URLs may name, with port 443 by default, or a Pod network of tenants'
-    /// clusters that replicas have a route to, such as 10.42.0.0/16; repeatable. Webhooks in Pods that a quiltd agent
-    /// runs need no entry.
+    /// Allowed target of webhooks: a host that their URLs may name, with port 443 by default, or a Pod network of
+    /// tenants' clusters that replicas have a route to, such as 10.42.0.0/16; repeatable. Webhooks in Pods that a
+    /// quiltd agent runs need no entry.
     #[arg(long, env = "QUILTD_WEBHOOK_ALLOW", value_delimiter = ',', value_name = "HOST[:PORT]")]
     webhook_allow: Vec<WebhookAllow>,
     /// Connect to nodes, and to endpoints of Services without an agent, only in this network, such as 10.0.0.0/16;
-    /// repeatable. Without it, a new control plane on several hosts reaches only the nodes of the built-in cluster.
+    /// repeatable. Without this flag, a new control plane on several hosts reaches only the nodes of the built-in
+    /// cluster 'default'.
     #[arg(long, env = "QUILTD_NODE_ALLOW", value_delimiter = ',', value_parser = network, value_name = "CIDR")]
     node_allow: Vec<IpNet>,
-    /// Built-in add-on for the built-in cluster, which is applied again when an upgrade changes it; repeatable.
+    /// Add-on from this program to install in the built-in cluster 'default'; repeatable. An add-on is applied again
+    /// when an upgrade changes it.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME")]
     addon: Vec<BuiltIn>,
-    /// Directory of manifests for the built-in cluster. Each file is applied when it is new or changed.
+    /// Directory of manifests for the built-in cluster 'default'. Each file is applied when it is new or changed.
     #[arg(long, value_name = "DIR")]
     addon_dir: Option<PathBuf>,
     #[command(flatten)]

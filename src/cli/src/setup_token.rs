@@ -165,21 +165,21 @@ fn check_clock(url: &str, response: &reqwest::Response) {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct NewSetupToken {
-    /// What the token admits.
+    /// The command that the token is for.
     purpose: Purpose,
     /// How long the token is valid, from 1m to 24h.
     #[arg(long, default_value = "1h", value_parser = duration, value_name = "DURATION")]
     ttl: Duration,
-    /// How many replicas or nodes may join with it; 1 by default.
+    /// How many replicas or nodes may join with the token; 1 by default.
     #[arg(long, value_name = "N")]
     uses: Option<u32>,
-    /// Name or ID of the cluster that agents join; the built-in one by default.
+    /// Name or ID of the cluster that agents join; by default the built-in cluster 'default'.
     #[arg(long, value_name = "CLUSTER")]
     cluster: Option<String>,
-    /// Give the login a key that can only read.
+    /// For a login token: the admin key that quiltd login gets can only read.
     #[arg(long)]
     view: bool,
-    /// How long the key of the login is valid; without a limit by default.
+    /// For a login token: how long the admin key that quiltd login gets is valid; without a limit by default.
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     key_ttl: Option<Duration>,
 }

@@ -25,8 +25,8 @@ const JOINING_SILENT_MS: u64 = 5_000;
 
 /// Show the health of the control plane, its leader, and the progress of each replica.
 ///
-/// The status comes from the leader. Without a leader it comes from the replica that answers, which knows less about
-/// the others, and the exit code is 4.
+/// The status comes from the leader. Without a leader, the status comes from the replica that answers, which knows less
+/// about the others, and the exit code is 4.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd status --ca ca.crt --token-file admin.key\n  quiltd status -o json --ca ca.crt --token-file admin.key\n  quiltd status -o jsonpath={.leader} --ca ca.crt --token-file admin.key\n  quiltd status --wait=5m --ca ca.crt --token-file admin.key"
@@ -35,8 +35,9 @@ pub(crate) struct Status {
     /// Also count objects of kinds that are stored but have no effect, such as FlowSchemas
     #[arg(long)]
     inactive: bool,
-    /// Wait until there is a leader, all voters answer it and have caught up, the feature level is not about to rise, and
-    /// the replica that is asked is ready; at most 60s, or this long. The exit code is 6 if the time is up
+    /// Wait until there is a leader, all voters answer it and have caught up, the feature level (the version of the
+    /// data format) is not about to rise, and the replica that is asked is ready. Waits at most TIME, by default 60s.
+    /// The exit code is 6 if the time is up
     #[arg(long, num_args = 0..=1, default_missing_value = "60s", value_parser = duration, value_name = "TIME")]
     wait: Option<Duration>,
     /// Keep running, and print the status again whenever its first line or the alarms change

@@ -14,11 +14,11 @@ use crate::listing::{cell, timestamp};
 
 const TOKENS: &str = "/api/admin/replica-tokens";
 
-/// Create, list and revoke replica tokens.
+/// Create, list and revoke replica tokens, with which new replicas join the control plane.
 ///
 /// A new replica joins with quiltd server --join URL --token-file FILE. The token contains the hash of the control
-/// plane's CA certificate, by which the new replica authenticates the control plane. It is shown once; save it to a
-/// file.
+/// plane's CA certificate, by which the new replica authenticates the control plane. The token is shown once; save it
+/// to a file.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd token create --ca ca.crt --token-file admin.key > replica.token\n  quiltd token create --uses 2 --ttl 10m --ca ca.crt --token-file admin.key > replica.token\n  quiltd token revoke 7d1f... --ca ca.crt --token-file admin.key"
@@ -32,7 +32,7 @@ pub(crate) struct Token {
 
 #[derive(Debug, Subcommand)]
 enum TokenVerb {
-    /// Create a token and print it.
+    /// Create and print a token with which new replicas join.
     #[command(
         after_help = "Examples:\n  quiltd token create --ca ca.crt --token-file admin.key > replica.token\n  quiltd token create --uses 2 --ttl 10m --ca ca.crt --token-file admin.key > replica.token"
     )]
@@ -46,7 +46,7 @@ enum TokenVerb {
         #[command(flatten)]
         output: Output,
     },
-    /// List the tokens that are still valid.
+    /// List the replica tokens that are still valid.
     #[command(
         after_help = "Examples:\n  quiltd token list --ca ca.crt --token-file admin.key\n  quiltd token list -o json --ca ca.crt --token-file admin.key"
     )]
@@ -54,7 +54,7 @@ enum TokenVerb {
         #[command(flatten)]
         output: Output,
     },
-    /// Revoke a token, effective at once on every replica. Replicas that joined with it stay.
+    /// Revoke a replica token, effective at once on every replica. Replicas that joined with the token stay.
     #[command(
         after_help = "Examples:\n  quiltd token revoke 7d1f0c5e-8f0a-4a8c-9d55-1f2f0b7c9a11 --ca ca.crt --token-file admin.key"
     )]

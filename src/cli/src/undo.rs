@@ -22,26 +22,27 @@ const FIRST_KEYS: [&str; 2] = ["quilt:admin", "quilt:tenant:default"];
 
 /// List the last commands that changed a cluster, or take one back.
 ///
-/// A command is one run of kubectl, Helm or another program. Its undo deletes what it created, and puts back what it
-/// changed or deleted. What others have changed since stays; if they changed a field that the command changed too, the
-/// undo names that field and changes nothing.
+/// A command is one run of kubectl, Helm or another program. Undoing a command deletes what the command created, and
+/// puts back what it changed or deleted. What others have changed since stays; if they changed a field that the command
+/// changed too, the undo names that field and changes nothing.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd undo\n  quiltd undo 4711\n  quiltd undo last --namespace shop --dry-run")]
 pub(crate) struct Undo {
-    /// The command to take back: its ID, the revision of any of its changes, or last. Without it, they are listed.
+    /// The command to take back: its ID, the revision of any of its changes, or last. Without this argument, the
+    /// commands are listed.
     #[arg(value_name = "COMMAND", value_parser = Choice::parse)]
     command: Option<Choice>,
     /// Consider only commands that wrote in this namespace, for the list and for undoing the last one.
     #[arg(short, long, value_parser = NonEmptyStringValueParser::new())]
     namespace: Option<String>,
-    /// Include programs with a service account, such as operators.
+    /// Include the commands of programs that use a service account, such as operators.
     #[arg(long)]
     automatic: bool,
-    /// The most commands to list.
+    /// Maximum number of commands to list.
     #[arg(long, default_value_t = 20, conflicts_with = "command", value_name = "COUNT",
           value_parser = clap::value_parser!(u16).range(1..=1_000))]
     limit: u16,
-    /// Go on in spite of conflicts: overwrite what others have changed since at the same places.
+    /// Go on in spite of conflicts: overwrite the changes that others have since made to the same fields.
     #[arg(long, requires = "command")]
     force: bool,
     /// Print the plan, and change nothing.

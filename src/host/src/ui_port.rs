@@ -19,17 +19,17 @@ const READ_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 pub struct UiFlags {
-    /// Address to serve the web console and the API on for browsers, with the certificate in --ui-cert.
+    /// Address on which to serve the web console and the API to browsers, with the certificate in --ui-cert.
     #[arg(long, requires_all = ["ui_cert", "ui_key"], value_name = "IP:PORT")]
     ui_listen: Option<SocketAddr>,
-    /// Certificate chain for --ui-listen, PEM; it is read again when it changes.
+    /// Certificate chain for --ui-listen, PEM; the file is read again when it changes.
     #[arg(long, requires = "ui_listen", value_name = "FILE")]
     ui_cert: Option<PathBuf>,
     /// Private key of --ui-cert, PEM.
     #[arg(long, requires = "ui_listen", value_name = "FILE")]
     ui_key: Option<PathBuf>,
     /// URL at which browsers reach --ui-listen; repeatable; the first URL should lead to this replica alone. By default
-    /// the names in --ui-cert.
+    /// the URLs are made from the names in --ui-cert.
     #[arg(long, requires = "ui_listen", value_delimiter = ',', value_parser = parse_origin, value_name = "URL")]
     ui_url: Vec<String>,
 }

@@ -1,6 +1,8 @@
 //! `quiltd backup restore`: makes a replica's data directory from a backup, either in an empty directory or *in place*,
 //! which replaces the data of an existing replica and keeps its keys.
 //!
+//! `quiltd backup` and `quiltd operator snapshot` are two names of one command. The examples below use the second.
+//!
 //! The restored control plane begins a new *epoch*: a new Raft group, which replicas of the old one cannot join. The
 //! *root key* is the control plane's encryption key for Secrets, private keys and backups.
 
@@ -34,15 +36,15 @@ use crate::server::member;
 
 /// Restore a control plane from a backup. This starts a new epoch: replicas from before the restore are refused.
 ///
-/// With --root-key, an empty directory on any host becomes a single replica, with certificates and server.env. Start
-/// it, and let the others join by token. The CA, the admin key, kubeconfigs and agents stay valid. Stop all old
-/// replicas first.
+/// With --root-key, an empty directory on any host becomes a single replica, with certificates and its settings in
+/// server.env. Start this replica, and let new ones join with a token. The CA, the admin key, kubeconfigs and agents
+/// stay valid. Stop all old replicas first.
 ///
 /// With --initial-cluster, replicas are restored in place, with the keys in their directories. Restore each one from
-/// the same backup with the same --initial-cluster; the first restore prints the epoch for --epoch of the others.
-/// Existing data is moved aside, not deleted. Asks for confirmation.
+/// the same backup with the same --initial-cluster; the first restore prints an epoch, which you pass to the others
+/// with --epoch. Existing data is moved aside, not deleted. Asks for confirmation.
 ///
-/// Join tokens in the backup become invalid: they may have been used since.
+/// Join tokens in the backup become invalid: they may have been used since the backup was taken.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator snapshot restore backup.quilt --root-key root.key --dry-run\n  quiltd operator snapshot restore s3://backups/prod --root-key root.key \\\n    --endpoint https://s3.example.org --credentials-file s3.keys\n  quiltd operator snapshot restore backup.quilt --root-key root.key --listen 10.0.0.7:6443 \\\n    --peer-listen 10.0.0.7:7443\n  quiltd operator snapshot restore backup.quilt --yes -o jsonpath={.epoch} \\\n    --initial-cluster 1=10.0.0.1:7443,2=10.0.0.2:7443,3=10.0.0.3:7443"
@@ -50,7 +52,7 @@ use crate::server::member;
 pub(super) struct Restore {
     /// Backup: a file or s3://BUCKET/KEY.quilt; a directory or s3://BUCKET/PREFIX stands for the newest one in it.
     file: PathBuf,
-    /// File with the root key of the control plane, or - for standard input.
+    /// File with the root key (the control plane's encryption key), or - for standard input.
     #[arg(long, value_name = "FILE", required_unless_present = "initial_cluster")]
     root_key: Option<PathBuf>,
     #[command(flatten)]
@@ -62,8 +64,8 @@ pub(super) struct Restore {
     /// Epoch that the restore of the first replica printed; a new one by default.
     #[arg(long, value_name = "EPOCH")]
     epoch: Option<EpochName>,
-    /// Restore a copy of the control plane that only reads the bucket: it can restore claims, and changes nothing of
-    /// the original's backups.
+    /// Restore a trial copy of the control plane that only reads the backup bucket. The copy can restore
+    /// PersistentVolumeClaims, and never changes the original's backups.
     #[arg(long)]
     rehearsal: bool,
     /// Check everything, print what would change, and change nothing.
@@ -78,7 +80,8 @@ pub(super) struct Restore {
 /// The replica to restore.
 #[derive(Debug, clap::Args)]
 pub(super) struct TargetReplica {
-    /// ID of the replica; by default the one in its data directory, or for an empty one an ID that was never used.
+    /// ID of the replica; by default the one in its data directory, or for an empty directory an ID that was never
+    /// used.
     #[arg(long, env = "QUILTD_ID", value_parser = clap::value_parser!(u64).range(1..), value_name = "N")]
     pub(super) id: Option<u64>,
     /// Data directory of the replica.

@@ -1,5 +1,6 @@
-//! `quiltd backup`, which is also `quiltd operator snapshot`: the command line for backups of the control plane, and
-//! the commands `save`, `inspect` and `verify`.
+//! `quiltd backup`: the command line for backups of the control plane, and the commands `save`, `inspect` and `verify`.
+//!
+//! `quiltd backup` and `quiltd operator snapshot` are two names of one command. The examples below use the second.
 
 mod schedule;
 mod store;
@@ -28,8 +29,8 @@ use crate::format::Output;
 
 /// Schedule, take, list, verify and restore backups.
 ///
-/// Every replica takes a backup each hour by itself. A backup and the root key are all that a restore needs: keep both
-/// off the hosts, apart from each other.
+/// By default, every replica takes a backup each hour. A restore needs only a backup and the root key, which is the
+/// control plane's encryption key. Keep copies of both off the replicas' hosts, apart from each other.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator snapshot list\n  quiltd operator snapshot save backup.quilt --ca ca.crt --token-file admin.key\n  quiltd operator snapshot verify backup.quilt --root-key root.key\n  quiltd operator snapshot restore backup.quilt --root-key root.key"
@@ -42,7 +43,8 @@ pub(crate) struct Snapshot {
 #[derive(Debug, Subcommand)]
 enum SnapshotVerb {
     Schedule(Box<Schedule>),
-    /// Take a backup now as the schedule does: on the replica that answers, and in the bucket if there is one.
+    /// Take a backup now as the schedule does: on the replica that answers, and in the S3 bucket if the schedule has
+    /// one.
     #[command(after_help = "Examples:\n  quiltd operator snapshot take")]
     Take {
         #[command(flatten)]
@@ -50,13 +52,13 @@ enum SnapshotVerb {
         #[command(flatten)]
         connection: Connection,
     },
-    /// List the backups of the replica that answers and those in the bucket, the oldest first.
+    /// List the backups on the replica that answers and in the schedule's S3 bucket, the oldest first.
     #[command(
         visible_alias = "ls",
         after_help = "Examples:\n  quiltd operator snapshot list\n  quiltd operator snapshot list /var/lib/quiltd/backups\n  quiltd operator snapshot list s3://backups/prod --endpoint https://s3.example.org --credentials-file s3.keys"
     )]
     List {
-        /// Directory or s3://BUCKET/PREFIX to list instead, which needs no control plane.
+        /// Directory or s3://BUCKET/PREFIX to list instead; no running control plane is needed.
         location: Option<PathBuf>,
         #[command(flatten)]
         store: Store,
@@ -65,9 +67,9 @@ enum SnapshotVerb {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete the backups that the schedule no longer keeps, on the replica that answers and in the bucket.
+    /// Delete the backups that the schedule no longer keeps, on the replica that answers and in the S3 bucket.
     ///
-    /// This also follows each backup. The newest one always stays. Asks for confirmation.
+    /// Pruning also runs by itself after each backup. The newest backup always stays. Asks for confirmation.
     #[command(
         after_help = "Examples:\n  quiltd operator snapshot prune --dry-run\n  quiltd operator snapshot prune --yes"
     )]
@@ -89,7 +91,7 @@ enum SnapshotVerb {
     Save {
         /// File to write; an existing one is renamed to FILE.previous.
         file: PathBuf,
-        /// Do not encrypt the file. Anyone who has it can read all but Secrets and private keys.
+        /// Do not encrypt the file. Anyone who has the file can read everything except Secrets and private keys.
         #[arg(long)]
         plain: bool,
         #[command(flatten)]

@@ -13,8 +13,8 @@ use crate::listing::{cell, timestamp};
 
 /// List, replace and retire the keys that sign the service-account tokens of a cluster.
 ///
-/// To replace a key, rotate, wait until all clients have new tokens, and retire the old key. Agents replace the tokens of
-/// their Pods at once.
+/// To replace a key, run rotate, wait until all clients have new tokens, and retire the old key. Agents replace the
+/// tokens of their Pods at once.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator token-keys list --ca ca.crt --token-file admin.key\n  quiltd operator token-keys rotate --ca ca.crt --token-file admin.key"
@@ -31,17 +31,17 @@ pub(crate) struct TokenKeys {
 
 #[derive(Debug, Subcommand)]
 enum TokenKeysVerb {
-    /// List the keys, oldest first.
+    /// List the keys that sign service-account tokens, oldest first.
     #[command(after_help = "Examples:\n  quiltd operator token-keys list --ca ca.crt --token-file admin.key")]
     List {
         #[command(flatten)]
         output: Output,
     },
-    /// Sign new tokens with a new key. Tokens of the old keys stay valid.
+    /// Sign new service-account tokens with a new key. Tokens of the old keys stay valid.
     #[command(after_help = "Examples:\n  quiltd operator token-keys rotate --ca ca.crt --token-file admin.key")]
     Rotate,
-    /// Revoke all tokens of a key, on every replica. Secrets that hold such a token get a new one. Asks for
-    /// confirmation.
+    /// Revoke all service-account tokens that a key has signed, on every replica. Secrets that hold such a token get a
+    /// new one. Asks for confirmation.
     #[command(
         after_help = "Examples:\n  quiltd operator token-keys retire 0f0e8c1a-77b2-4f0e-9a55-2c1d4f6a8e90 --yes --ca ca.crt --token-file admin.key"
     )]

@@ -14,7 +14,8 @@ use crate::client::{Connection, block_on};
 use crate::format::{Output, json_text};
 use crate::scope::Scope;
 
-/// Write the objects of a cluster as JSON, for quiltd restore --from. It has the values of Secrets, not encrypted.
+/// Write the objects of a cluster as JSON, for quiltd restore --from. The output includes the values of Secrets,
+/// unencrypted.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd cluster export prod prod.json\n  \
                         quiltd cluster export prod --namespace shop --at 10m -o yaml")]
@@ -26,7 +27,8 @@ pub(crate) struct Export {
     /// Only this namespace.
     #[arg(short, long, value_parser = NonEmptyStringValueParser::new())]
     namespace: Option<String>,
-    /// The state at a duration ago such as 10m, a time such as 2026-01-31T12:00:00Z, or a revision.
+    /// Export the state at an earlier point: a duration ago such as 10m, a time such as 2026-01-31T12:00:00Z, or a
+    /// revision.
     #[arg(long, value_parser = NonEmptyStringValueParser::new(), value_name = "POINT")]
     at: Option<String>,
 }

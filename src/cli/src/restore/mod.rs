@@ -33,10 +33,12 @@ use crate::scope::{Scope, is_missing};
 /// The extra time that the server may need to read the objects of a large cluster, or to run admission control on them.
 const SERVER_TIME: Duration = Duration::from_secs(300);
 
-/// Go back to an earlier point, restore one cluster from a backup, or clone it, while the control plane serves.
+/// Restore the objects of one cluster to an earlier point or from a backup, or clone the cluster, while the control
+/// plane serves.
 ///
-/// It shows its plan and asks for confirmation. The objects are written with your rights, all or none. The plan says which
-/// claims get their data back. To take back a command, see quiltd undo; for a whole control plane, quiltd backup restore.
+/// Shows the plan and asks for confirmation. The objects are written with your permissions, all or none. The plan says
+/// which PersistentVolumeClaims get their data back. To take back a command (one run of kubectl, Helm or another
+/// program), see quiltd undo; for a whole control plane, quiltd backup restore.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd restore --namespace shop\n  \
                         quiltd restore deployment/web --namespace shop --at 10m\n  \
@@ -46,34 +48,38 @@ pub(crate) struct Restore {
     /// A kind or an object, as for kubectl; by default all.
     #[arg(value_name = "KIND[/NAME]", value_parser = parse_object)]
     object: Option<(String, Option<String>)>,
-    /// Only this namespace, and for an undo the cluster-wide objects of its command; by default all, or for an object the
-    /// namespace default.
+    /// Restore only this namespace; by default all, or 'default' for a named object. Undoing the last command in the
+    /// namespace also undoes that command's changes to cluster-wide objects.
     #[arg(short, long, value_parser = NonEmptyStringValueParser::new())]
     namespace: Option<String>,
-    /// The state at a duration ago such as 10m, a time such as 2026-01-31T12:00:00Z, or a revision. Without it, the last
-    /// command that changed the object or namespace is undone; with --into, the state is the present one.
+    /// The point to restore: a duration ago such as 10m, a time such as 2026-01-31T12:00:00Z, or a revision. Without
+    /// --at or --from, the last command that changed the object or namespace is undone; with --into, the present state
+    /// is copied.
     #[arg(long, value_parser = NonEmptyStringValueParser::new(), value_name = "POINT")]
     at: Option<String>,
-    /// The state in a file of quiltd cluster export (- for standard input), or with the admin key in a backup: a file, or
-    /// a name from quiltd backup list.
+    /// Restore from a file of quiltd cluster export (- for standard input), or from a backup: a file, or a name from
+    /// quiltd backup list. A backup needs the admin key.
     #[arg(long, conflicts_with = "at", value_name = "SOURCE")]
     from: Option<PathBuf>,
-    /// File with the root key of a backup file; by default the key is read from the control plane, and not stored.
+    /// File with the root key that decrypts a backup file; by default the key is read from the control plane, and not
+    /// stored.
     #[arg(long, requires = "from", conflicts_with = "at", value_name = "FILE")]
     root_key: Option<PathBuf>,
     /// Create a cluster with this name for the objects, and leave --cluster as it is.
     #[arg(long, value_parser = NonEmptyStringValueParser::new(), value_name = "NAME")]
     into: Option<String>,
-    /// With the admin key: name or ID of the tenant that gets the new cluster; by default that of the source.
+    /// With the admin key: name or ID of the tenant that gets the new cluster; by default the tenant of the source
+    /// cluster.
     #[arg(long, requires = "into", conflicts_with = "prune")]
     tenant: Option<String>,
     /// Delete the new cluster after this time, such as 2h.
     #[arg(long, requires = "into", conflicts_with = "prune", value_parser = duration, value_name = "DURATION")]
     ttl: Option<Duration>,
-    /// Let the claims of the new cluster begin with the newest backups of their originals. Needs the role owner.
+    /// Fill the PersistentVolumeClaims of the new cluster from the newest backups of the original claims (with --at,
+    /// the newest at that point). Needs the role owner.
     #[arg(long, requires = "into", conflicts_with = "prune")]
     with_data: bool,
-    /// Also delete the selected objects that the source does not have.
+    /// Also delete the selected objects that do not exist in the state being restored.
     #[arg(long, conflicts_with = "into")]
     prune: bool,
     /// Print the plan, and change nothing.

@@ -8,8 +8,8 @@ use quilt_kube_api::audit::Mode;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct AuditFlags {
-    /// Record requests as this file says, an audit.k8s.io/v1 Policy; it is read again when it changes. Without it no
-    /// request is recorded.
+    /// File with an audit.k8s.io/v1 Policy that says which requests to record; the file is read again when it changes.
+    /// Without this flag, no request is recorded.
     #[arg(long, env = "QUILTD_AUDIT_POLICY_FILE", value_name = "FILE")]
     audit_policy_file: Option<PathBuf>,
     /// File for the audit log; by default audit/audit.log in the data directory.
@@ -34,7 +34,7 @@ pub(crate) struct AuditFlags {
 enum AuditMode {
     /// Requests never wait. Events that cannot be written are lost and counted.
     Batch,
-    /// Requests wait while the disk is slow. Events are only lost when it fails.
+    /// Requests wait while the disk is slow. Events are only lost when the disk fails.
     Blocking,
     /// As blocking, and requests are refused while the disk fails.
     BlockingStrict,

@@ -12,16 +12,16 @@ use crate::client::duration;
 #[derive(Debug, clap::Args)]
 pub(crate) struct LoginFlags {
     /// Accept the ID tokens of the OpenID Connect issuers in this file, an apiserver.config.k8s.io/v1
-    /// AuthenticationConfiguration; it is read again when it changes.
+    /// AuthenticationConfiguration; the file is read again when it changes.
     #[arg(long, env = "QUILTD_AUTHENTICATION_CONFIG", value_name = "FILE")]
     authentication_config: Option<PathBuf>,
-    /// Ask the webhook in this kubeconfig about unknown bearer tokens; it is read again when it changes.
+    /// Ask the webhook in this kubeconfig about unknown bearer tokens; the file is read again when it changes.
     #[arg(long, env = "QUILTD_AUTHENTICATION_TOKEN_WEBHOOK_CONFIG_FILE", value_name = "FILE")]
     authentication_token_webhook_config_file: Option<PathBuf>,
-    /// How long answers of the webhook are cached.
+    /// How long answers of the token webhook are cached.
     #[arg(long, default_value = "2m", value_parser = duration, value_name = "DURATION")]
     authentication_token_webhook_cache_ttl: Duration,
-    /// Version of the TokenReview that is sent to the webhook: v1 or v1beta1.
+    /// Version of the TokenReview that is sent to the token webhook: v1 or v1beta1.
     #[arg(long, default_value_t = ReviewVersion::default(), value_name = "VERSION")]
     authentication_token_webhook_version: ReviewVersion,
 }

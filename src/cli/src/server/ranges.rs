@@ -8,12 +8,13 @@ use quilt_kube_api::store::cidr::{Ipv4Block, SERVICE_PREFIXES};
 
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(crate) struct RangeFlags {
-    /// Range of the Pods of the built-in cluster, of which each node gets a /24; 10.244.0.0/16 by default. It is fixed at the
-    /// first start of the control plane.
+    /// Address range for the Pods of the built-in cluster 'default'; 10.244.0.0/16 by default. Each node gets a /24.
+    /// The range is fixed at the first start of the control plane.
     #[arg(long, visible_alias = "cluster-cidr", value_name = "CIDR")]
     #[arg(value_parser = |text: &str| Ipv4Block::parse_range(text, 8..=NODE_CIDR_PREFIX))]
     pod_cidr: Option<Ipv4Block>,
-    /// Range of the Services of the built-in cluster; 10.96.0.0/12 by default. It is fixed at the first start too.
+    /// Address range for the Services of the built-in cluster 'default'; 10.96.0.0/12 by default. The range is fixed at
+    /// the first start of the control plane.
     #[arg(long, value_parser = |text: &str| Ipv4Block::parse_range(text, SERVICE_PREFIXES), value_name = "CIDR")]
     service_cidr: Option<Ipv4Block>,
 }

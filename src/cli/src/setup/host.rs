@@ -39,7 +39,8 @@ const NODES: &str = "/api/v1/nodes";
 pub(super) struct Host {
     #[command(flatten)]
     pub(super) options: Options,
-    /// Give the replica the capabilities that it needs to hold a floating address.
+    /// Give the replica the Linux capabilities that it needs to hold a floating address: a virtual IP address that
+    /// moves between replicas.
     #[arg(long, conflicts_with = "remove")]
     allow_vip: bool,
     /// Name of the node; the hostname by default.

@@ -41,8 +41,9 @@ pub(crate) struct Setup {
 enum Verb {
     /// Run a replica and a node on this host, and connect kubectl to them.
     ///
-    /// Without a token it starts a new cluster, which further hosts can join at any time. It takes the flags of quiltd
-    /// server and quiltd agent; set data-dir and metrics-listen in their configuration files. It can be repeated.
+    /// Without --join-file, the command starts a new cluster, which further hosts can join at any time. It takes the
+    /// flags of quiltd server and quiltd agent; set data-dir and metrics-listen in their configuration files. The
+    /// command can be repeated.
     #[command(
         with_both_roles(),
         after_help = "Examples:\n  quiltd setup host --install-packages\n  quiltd setup host --pod-cidr 10.42.0.0/16 --service-cidr 10.43.0.0/16 --addon traefik\n  quiltd setup host --join-file -"
@@ -50,16 +51,17 @@ enum Verb {
     Host(Host),
     /// Run a replica on this host: the first of a new control plane, one that joins, or the one whose data is here.
     ///
-    /// It checks the host, stores the flags of quiltd server that it is given, writes the unit quiltd, starts it, and
-    /// waits until it serves. The first replica prints tokens for two more replicas, for nodes, and for quiltd login.
-    /// It can be repeated, and never restarts a replica that runs.
+    /// The command checks the host, stores the given flags of quiltd server, writes and starts the systemd unit quiltd,
+    /// and waits until the replica serves. The first replica prints tokens for two more replicas, for nodes, and for
+    /// quiltd login. The command can be repeated, and never restarts a replica that runs.
     #[command(
         after_help = "Examples:\n  quiltd setup server\n  quiltd setup server --join-file -\n  quiltd setup server --node-allow 10.0.0.0/16\n  quiltd setup server --remove"
     )]
     Server {
         #[command(flatten)]
         options: Options,
-        /// Give the service the capabilities that it needs to hold a floating address.
+        /// Give the replica the Linux capabilities that it needs to hold a floating address: a virtual IP address that
+        /// moves between replicas.
         #[arg(long, conflicts_with = "remove")]
         allow_vip: bool,
         #[command(flatten)]
@@ -67,8 +69,8 @@ enum Verb {
     },
     /// Run an agent on this host, with containers unless --runtime says otherwise.
     ///
-    /// It checks the host, stores the flags of quiltd agent that it is given, writes the unit quiltd-agent, starts it, and
-    /// waits until the node has joined. It can be repeated, and then restarts the agent; Pods keep running.
+    /// The command checks the host, stores the given flags of quiltd agent, writes and starts the systemd unit
+    /// quiltd-agent, and waits until the node has joined. Repeating the command restarts the agent; Pods keep running.
     #[command(
         after_help = "Examples:\n  quiltd setup agent --join-file -\n  quiltd setup agent --join-file agent.token --runtime process\n  quiltd setup agent --remove"
     )]
@@ -78,7 +80,8 @@ enum Verb {
         #[command(flatten)]
         _settings: FlagsOf<super::agent::Agent>,
     },
-    /// Print a token for setup host, setup server, setup agent or login; it has the addresses and the hash of the CA.
+    /// Print a token for setup host, setup server, setup agent or login. The token includes the control plane's
+    /// addresses and the hash of its CA certificate.
     #[command(
         after_help = "Examples:\n  quiltd setup token server\n  quiltd setup token agent --cluster prod --uses 10\n  quiltd setup token login --view --key-ttl 720h"
     )]
@@ -92,7 +95,7 @@ enum Verb {
 
 #[derive(Debug, clap::Args)]
 struct Options {
-    /// File with a token of quiltd setup, or - for standard input.
+    /// File with a token that quiltd setup has printed, or - for standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "remove")]
     join_file: Option<PathBuf>,
     /// How long to wait for the service.
@@ -101,7 +104,7 @@ struct Options {
     /// Stop the service and remove its unit; data and configuration stay.
     #[arg(long)]
     remove: bool,
-    /// Install what a node lacks with apt-get: containerd and its tools, and for setup host also kubectl.
+    /// Use apt-get to install what a node lacks: containerd and its tools, and for setup host also kubectl.
     #[arg(long, conflicts_with = "remove")]
     install_packages: bool,
     /// Only check the host, and print what would be done.

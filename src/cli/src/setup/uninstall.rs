@@ -22,8 +22,8 @@ const SHARED: &str = "bash-completion/completions/quiltd fish/vendor_completions
 
 /// Remove quiltd from this host: its services, pods, images, network and program. Asks for confirmation.
 ///
-/// The replica's data and backups, the data of claims and the configuration stay, and their directories are printed. To take
-/// one of several hosts out, first use kubectl drain and quiltd operator raft remove.
+/// The replica's data and backups, the data of PersistentVolumeClaims and the configuration stay, and their directories
+/// are printed. If the cluster has other hosts, first use kubectl drain and quiltd operator raft remove.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd uninstall\n  quiltd uninstall --yes")]
 pub(crate) struct Uninstall {

@@ -16,9 +16,9 @@ const NEARLY_FULL: i128 = 90;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum BudgetVerb {
-    /// Show the budget of a tenant, and what it uses of it.
+    /// Show a tenant's budget (its limits on storage, objects and requests) and its usage.
     ///
-    /// Without TENANT it is the tenant whose own key is used.
+    /// Without TENANT, shows the tenant that your API key belongs to.
     #[command(
         after_help = "Examples:\n  quiltd tenant budget show acme\n  quiltd tenant budget show --token-file acme.key -o json"
     )]
@@ -26,7 +26,7 @@ pub(super) enum BudgetVerb {
         /// Name or ID of the tenant.
         tenant: Option<String>,
     },
-    /// Change limits of a tenant. A lower limit deletes only finished Pods.
+    /// Change limits of a tenant. A limit below the tenant's usage deletes nothing except finished Pods.
     #[command(
         after_help = "Examples:\n  quiltd tenant budget set acme --bytes 2GiB --pods 5000\n  quiltd tenant budget set default --objects unlimited"
     )]
@@ -36,16 +36,16 @@ pub(super) enum BudgetVerb {
         #[command(flatten)]
         limits: NewLimits,
     },
-    /// Give a tenant the default budget again.
+    /// Reset all limits of a tenant to the default budget.
     #[command(after_help = "Examples:\n  quiltd tenant budget reset acme")]
     Reset {
         /// Name or ID of the tenant.
         tenant: String,
     },
-    /// Enforce the budgets of all tenants. A new control plane does so from its start.
+    /// Enforce the budgets (the limits) of all tenants. A new control plane enforces them by default.
     #[command(after_help = "Examples:\n  quiltd tenant budget on")]
     On,
-    /// Stop enforcing budgets. They are kept, and usage is still shown.
+    /// Stop enforcing the budgets of all tenants. Their limits stay stored, and usage is still shown.
     #[command(after_help = "Examples:\n  quiltd tenant budget off")]
     Off,
 }
@@ -53,22 +53,22 @@ pub(super) enum BudgetVerb {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 pub(super) struct NewLimits {
-    /// Size of its objects and their history, such as 2GiB or 500Mi, or unlimited.
+    /// Size of the tenant's objects and their history, such as 2GiB or 500Mi, or unlimited.
     #[arg(long, value_parser = size, allow_hyphen_values = true, value_name = "SIZE")]
     bytes: Option<i64>,
-    /// Objects of all kinds, or unlimited.
+    /// Number of objects of all kinds, or unlimited.
     #[arg(long, value_parser = count, allow_hyphen_values = true, value_name = "N")]
     objects: Option<i64>,
-    /// Pods, or unlimited.
+    /// Number of Pods, or unlimited.
     #[arg(long, value_parser = count, allow_hyphen_values = true, value_name = "N")]
     pods: Option<i64>,
-    /// Clusters, or unlimited.
+    /// Number of clusters, or unlimited.
     #[arg(long, value_parser = count, allow_hyphen_values = true, value_name = "N")]
     clusters: Option<i64>,
-    /// Requests in a minute, of all its keys and users together, or unlimited.
+    /// Requests per minute, of all the tenant's keys and users together, or unlimited.
     #[arg(long, value_parser = count, allow_hyphen_values = true, value_name = "N")]
     requests: Option<i64>,
-    /// Size of the backups of its volumes, such as 500GiB, or unlimited.
+    /// Size of the backups of the tenant's volumes, such as 500GiB, or unlimited.
     #[arg(long, value_parser = size, allow_hyphen_values = true, value_name = "SIZE")]
     backup_bytes: Option<i64>,
 }

@@ -25,7 +25,8 @@ use crate::listing::{cell, timestamp};
 /// Create, list, disable and delete tenants, create API keys and tokens for them, and set their budgets.
 ///
 /// A tenant owns Quilt clusters. Its API key gives access to them, on both the Quilt API and the Kubernetes API, and is
-/// shown once. A token gives the same access for a limited time. A tenant is given by its name or its ID.
+/// shown once. A token gives the same access for a limited time. A budget limits what a tenant may store and request.
+/// Specify a tenant by its name or its ID.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd tenant create acme --ca ca.crt --token-file admin.key\n  quiltd tenant list --ca ca.crt --token-file admin.key\n  quiltd tenant create acme -o jsonpath={.api_key} --ca ca.crt --token-file admin.key > acme.key"
@@ -49,16 +50,16 @@ enum TenantVerb {
         /// Name of the tenant, 1 to 128 printable characters; unique in the control plane.
         name: String,
     },
-    /// List tenants, with what each uses of its budget.
+    /// List tenants, with the usage and the limits of each.
     #[command(after_help = "Examples:\n  quiltd tenant list\n  quiltd tenant list -o json")]
     List {
-        /// List the deleted ones that can be undeleted instead.
+        /// List instead the deleted tenants that can still be undeleted.
         #[arg(long)]
         deleted: bool,
     },
-    /// Create another API key for a tenant, which may do less than the first one.
+    /// Create another API key for a tenant, optionally with fewer permissions than the first key.
     ///
-    /// The key is shown once. Without TENANT it is for the tenant whose own key is used.
+    /// The key is shown once. Without TENANT, the new key is for the tenant that your API key belongs to.
     #[command(
         after_help = "Examples:\n  quiltd tenant key acme\n  quiltd tenant key acme -o jsonpath={.api_key} > acme.key\n  quiltd tenant key --role view --name auditor --ttl 8h --token-file acme.key"
     )]
@@ -70,7 +71,7 @@ enum TenantVerb {
     },
     /// List the API keys of a tenant, without their secrets.
     ///
-    /// Without TENANT it lists those of the tenant whose own key is used.
+    /// Without TENANT, lists the keys of the tenant that your API key belongs to.
     #[command(after_help = "Examples:\n  quiltd tenant keys acme\n  quiltd tenant keys --token-file acme.key -o json")]
     Keys {
         /// Name or ID of the tenant.
@@ -78,7 +79,7 @@ enum TenantVerb {
     },
     /// Revoke an API key, effective at once on every replica.
     ///
-    /// Without TENANT it is one of the tenant whose own key is used.
+    /// Without TENANT, revokes a key of the tenant that your API key belongs to.
     #[command(
         allow_missing_positional = true,
         after_help = "Examples:\n  quiltd tenant revoke-key acme 0d9f7a1e-6f0c-4f0e-9c53-3a7f1c0f5a11\n  quiltd tenant revoke-key 0d9f7a1e-6f0c-4f0e-9c53-3a7f1c0f5a11 --token-file acme.key"
@@ -89,7 +90,7 @@ enum TenantVerb {
         /// ID of the key, as printed when it was created.
         key: String,
     },
-    /// Create a token and print it. It gives the same access as an API key, and expires.
+    /// Create and print a token for a tenant. The token gives the same access as an API key, and expires.
     #[command(
         after_help = "Examples:\n  quiltd tenant token acme > acme.token\n  quiltd tenant token acme --ttl 8h -o json"
     )]
@@ -100,13 +101,14 @@ enum TenantVerb {
         #[arg(long, default_value = "1h", value_parser = duration, value_name = "DURATION")]
         ttl: Duration,
     },
-    /// Revoke all tokens of a tenant at once, and the API keys that were created with them. Its other keys stay valid.
+    /// Revoke all tokens of a tenant at once, and the API keys that were created with them. The tenant's other keys
+    /// stay valid.
     #[command(after_help = "Examples:\n  quiltd tenant revoke-tokens acme")]
     RevokeTokens {
         /// Name or ID of the tenant.
         tenant: String,
     },
-    /// Show and change how much a tenant may store and ask for.
+    /// Show and change a tenant's budget: its limits on storage, objects and requests.
     #[command(
         subcommand,
         after_help = "Examples:\n  quiltd tenant budget show acme\n  quiltd tenant budget set acme --bytes 2GiB --pods 5000"
@@ -144,9 +146,9 @@ enum TenantVerb {
     /// Bring back a tenant that was deleted within the last day, with its keys, its budget and its clusters.
     #[command(after_help = "Examples:\n  quiltd tenant undelete acme\n  quiltd tenant undelete acme --name acme-old")]
     Undelete {
-        /// Name or ID of the deleted tenant. Of several with one name, the last deleted is taken.
+        /// Name or ID of the deleted tenant. If several have this name, the one that was deleted last is chosen.
         tenant: String,
-        /// Another name for it, if its own is in use.
+        /// New name for the tenant, if its former name is in use.
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
     },

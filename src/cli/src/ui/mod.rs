@@ -28,15 +28,15 @@ const PORT: u16 = 7480;
 
 /// Open the web console in a browser.
 ///
-/// It serves the console on this host until it is stopped, from whichever replica is ready. The URL that it prints logs
-/// in with your key, once and within 5 minutes. Enter prints a new one.
+/// The command serves the console on this host, from whichever replica is ready, until you stop the command. The
+/// printed URL logs you in with your API key; it works once, within 5 minutes. Press Enter for a new URL.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd ui\n  quiltd ui --no-open --token-file acme.key")]
 pub(crate) struct Ui {
-    /// Loopback address for the browser; by default 127.0.0.1:7480, or a free port if that is in use.
+    /// Loopback address for the browser; by default 127.0.0.1:7480, or a free port if 7480 is in use.
     #[arg(long, value_parser = loopback, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
-    /// Only print the URL. Without this it is opened with $BROWSER, or on a desktop with xdg-open.
+    /// Only print the URL. By default the URL is also opened with $BROWSER, or on a desktop with xdg-open.
     #[arg(long)]
     no_open: bool,
     #[command(flatten)]

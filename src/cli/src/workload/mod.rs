@@ -26,7 +26,7 @@ use crate::wait;
 
 /// Create, change, watch and delete the workloads of a cluster.
 ///
-/// A workload runs the same container on several nodes. It is given by its name or its ID. Deployments and other
+/// A workload runs the same container on several nodes. Specify a workload by its name or its ID. Deployments and other
 /// Kubernetes objects with pods are listed too; change those with kubectl or quiltd apply.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -46,7 +46,7 @@ enum WorkloadVerb {
     /// List workloads, newest first.
     #[command(after_help = "Examples:\n  quiltd workload list\n  quiltd workload list -o wide")]
     List,
-    /// Show a workload and its placements.
+    /// Show a workload, and the state and node of each of its replicas.
     #[command(after_help = "Examples:\n  quiltd workload get web\n  quiltd workload get web -o yaml > web.yaml")]
     Get {
         /// Name or ID of the workload.
@@ -82,14 +82,14 @@ enum WorkloadVerb {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Move some placements of a workload to nodes that have fewer of them, such as nodes that joined later.
+    /// Move some replicas of a workload to nodes that have fewer of them, such as nodes that joined later.
     #[command(after_help = "Examples:\n  quiltd workload rebalance web")]
     Rebalance {
         /// Names or IDs of the workloads.
         #[arg(required = true)]
         workloads: Vec<String>,
     },
-    /// Delete a workload and its placements. Asks for confirmation.
+    /// Delete a workload and its replicas. Asks for confirmation.
     #[command(after_help = "Examples:\n  quiltd workload delete web\n  quiltd workload delete web db --yes")]
     Delete {
         /// Names or IDs of the workloads.
@@ -102,7 +102,7 @@ enum WorkloadVerb {
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 struct Waiting {
-    /// Wait until all replicas run. Exit code 1 if one ends, 6 if it takes too long.
+    /// Wait until all replicas run. The exit code is 1 if a replica ends, and 6 if --wait-timeout passes.
     #[arg(long)]
     wait: bool,
     /// How long to wait, such as 90s or 10m.

@@ -16,7 +16,7 @@ use serde_json::{Map, Number, Value, json};
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct SpecFlags {
     /// File with the spec in YAML or JSON, or with a workload as `get -o yaml` prints it; - for standard input. Flags
-    /// override it.
+    /// override the file.
     #[arg(short = 'f', long = "filename", value_name = "FILE")]
     file: Option<PathBuf>,
     /// Image of the container.
@@ -43,7 +43,7 @@ pub(crate) struct SpecFlags {
     /// ID of a GPU to use, as in the inventory of the node; repeatable.
     #[arg(long, value_name = "ID")]
     gpu_id: Vec<String>,
-    /// Command to run in the container, with its arguments; by default that of the image.
+    /// Command to run in the container, with its arguments; by default the image's command.
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }

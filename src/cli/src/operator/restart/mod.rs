@@ -28,8 +28,9 @@ const NAMED_MAX: usize = 20;
 /// Restart all replicas, one after the other, for an upgrade or a changed configuration.
 ///
 /// After a backup, each replica checks its configuration and the quiltd that is now installed on its host, and executes
-/// that program. Followers restart first, and each replica waits until all others serve again. A failed check stops the
-/// restart, and that replica keeps running. The replicas go on by themselves if this command ends.
+/// the installed program. Followers restart first, and each replica waits until all others serve again. A failed check
+/// stops the restart, and the replica that failed it keeps running. The replicas go on by themselves if this command
+/// ends.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator restart --dry-run\n  quiltd operator restart --agents --hold --yes\n  quiltd operator restart --resume\n  quiltd operator restart --cancel"
@@ -38,7 +39,8 @@ pub(crate) struct Restart {
     /// Afterwards restart the agents too, in growing batches. Their Pods keep running.
     #[arg(long)]
     agents: bool,
-    /// Only the agents of the clusters with these IDs, separated by commas; those of all tenants by default.
+    /// Restart only the agents of the clusters with these IDs, separated by commas; by default the agents of all
+    /// clusters.
     #[arg(long, requires = "agents", value_delimiter = ',', value_name = "ID")]
     cluster: Vec<String>,
     /// Do not raise the feature level (the version of the data format) until quiltd operator finalize, so that the

@@ -1,4 +1,6 @@
 //! `quiltd backup schedule`: when backups are taken, how many are kept, and where they go.
+//!
+//! `quiltd backup` and `quiltd operator snapshot` are two names of one command. The examples below use the second.
 
 use quilt_api_types::backups::{self, ScheduleChange};
 use quilt_host::exit::{Failure, Hinted};
@@ -11,38 +13,40 @@ use crate::backup_status::describe_period;
 use crate::client::{Connection, duration};
 use crate::format::Output;
 
-/// Show or change the schedule of backups, and the bucket that they are uploaded to.
+/// Show or change the schedule of backups, and the S3 bucket that they are uploaded to.
 ///
-/// Every replica keeps backups in backups/ below its data directory, within a tenth of the disk. With --to, the leader
-/// also uploads them, encrypted with the root key. The bucket is tried before it is accepted. What no flag names stays
-/// as it is; --credentials-file alone replaces the credentials.
+/// Every replica keeps backups in backups/ below its data directory, and deletes the oldest ones if all together need
+/// more than a tenth of the disk. With --to, the leader also uploads them, encrypted with the control plane's root key.
+/// The bucket is tested before it is accepted. Only the settings that you give are changed; --credentials-file without
+/// --to replaces the credentials.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator snapshot schedule\n  quiltd operator snapshot schedule --every 30m --keep 48\n  quiltd operator snapshot schedule --to s3://backups/prod --endpoint https://s3.example.org --credentials-file s3.keys"
 )]
 pub(super) struct Schedule {
-    /// Time between backups, such as 30m or 24h; at first 1h.
+    /// Time between backups, such as 30m or 24h; initially 1h.
     #[arg(long, value_parser = parse_period, value_name = "TIME")]
     every: Option<u64>,
     /// Take no scheduled backups until --every is given. The existing ones stay.
     #[arg(long, conflicts_with = "every")]
     off: bool,
-    /// Keep this many of the newest scheduled backups; at first 24.
+    /// Keep this many of the newest scheduled backups; initially 24.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..), value_name = "N")]
     keep: Option<u16>,
-    /// Also keep the last backup of this many days; at first 7.
+    /// Also keep the last backup of each day, for this many days; initially 7.
     #[arg(long, value_name = "N")]
     keep_daily: Option<u16>,
-    /// Also keep the last backup of this many weeks; at first 4.
+    /// Also keep the last backup of each week, for this many weeks; initially 4.
     #[arg(long, value_name = "N")]
     keep_weekly: Option<u16>,
     /// Upload backups to s3://BUCKET/PREFIX.
     #[arg(long, requires = "credentials_file", value_name = "URL")]
     to: Option<String>,
-    /// Stop uploading, and forget the bucket and its credentials. What is in it stays.
+    /// Stop uploading, and forget the bucket and its credentials. The backups in the bucket stay.
     #[arg(long, conflicts_with_all = ["to", "credentials_file"])]
     local_only: bool,
-    /// Change nothing in the bucket, but keep it for restoring claims. --to without this flag ends that.
+    /// Stop writing to the bucket, but keep reading it to restore PersistentVolumeClaims. To write to the bucket again,
+    /// give --to without this flag.
     #[arg(long, conflicts_with = "local_only")]
     read_only: bool,
     #[command(flatten)]

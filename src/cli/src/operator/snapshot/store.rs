@@ -22,7 +22,7 @@ pub(crate) struct Store {
     /// File with aws_access_key_id and aws_secret_access_key, as in ~/.aws/credentials, or - for standard input.
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
-    /// CA certificate of the store, PEM; by default those that the host trusts.
+    /// CA certificate of the store, PEM; by default the CAs that the host trusts.
     #[arg(long, value_name = "FILE")]
     s3_ca: Option<PathBuf>,
     /// The bucket is part of the host name in --endpoint, not of the path.

@@ -1,5 +1,7 @@
 //! `quiltd backup volume`: the commands for backups of the data of PersistentVolumeClaims (*claims*).
 //!
+//! `quiltd backup` and `quiltd operator snapshot` are two names of one command. The examples below use the second.
+//!
 //! This file has the command line, the listing, and the tasks that a claim's node carries out: take, verify and prune.
 //! The backups are restic repositories in an S3 bucket.
 
@@ -45,10 +47,10 @@ const STORE_TIME: Duration = Duration::from_secs(300);
 /// How long a node may take to begin a task. It does one task at a time, so it may be busy with another claim.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// List, take, verify and restore backups of the data of claims.
+/// List, take, verify and restore backups of the data of PersistentVolumeClaims.
 ///
-/// They are repositories of restic in the bucket of quiltd backup schedule. A claim or its class asks for them with an
-/// annotation such as volumes.quilt.sh/backup-every: 1h.
+/// The backups are restic repositories in the S3 bucket that quiltd backup schedule sets. To schedule them, give a
+/// claim or its StorageClass an annotation such as volumes.quilt.sh/backup-every: 1h.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator snapshot volume list\n  quiltd operator snapshot volume take data-db-0 --namespace shop\n  quiltd operator snapshot volume restore data-db-0 --namespace shop"
@@ -72,31 +74,32 @@ struct Named {
 
 #[derive(Debug, Subcommand)]
 enum VolumeVerb {
-    /// List what claims can go back to, the oldest first: their backups, and the volumes that they had before.
+    /// List what PersistentVolumeClaims can be restored from, the oldest first: their backups and their former volumes.
     #[command(
         visible_alias = "ls",
         after_help = "Examples:\n  quiltd operator snapshot volume list\n  quiltd operator snapshot volume list data-db-0 --namespace shop"
     )]
     List {
-        /// Only those of claims with this name.
+        /// List only for claims with this name.
         #[arg(value_parser = parse_name)]
         claim: Option<String>,
-        /// Only those of this namespace; by default all.
+        /// List only for claims in this namespace; by default in all namespaces.
         #[arg(short, long, value_parser = parse_name)]
         namespace: Option<String>,
-        /// List those that can be undeleted instead.
+        /// List instead the deleted backups that can still be undeleted.
         #[arg(long)]
         deleted: bool,
         #[command(flatten)]
         output: Output,
     },
-    /// Take a backup of a claim now, and wait for it.
+    /// Take a backup of a PersistentVolumeClaim now, and wait until the backup is complete.
     #[command(after_help = "Examples:\n  quiltd operator snapshot volume take data-db-0 --namespace shop")]
     Take(Named),
-    /// Have the node of a claim read all its backups, and check them.
+    /// Have the node of a PersistentVolumeClaim read and check all backups of the claim.
     #[command(after_help = "Examples:\n  quiltd operator snapshot volume verify data-db-0 --namespace shop")]
     Verify(Named),
-    /// Delete a claim's expired backups, as happens once a day, and also its damaged ones. Asks for confirmation.
+    /// Delete the expired and the damaged backups of a PersistentVolumeClaim. Expired backups are also deleted
+    /// automatically once a day. Asks for confirmation.
     #[command(after_help = "Examples:\n  quiltd operator snapshot volume prune data-db-0 --namespace shop --yes")]
     Prune {
         #[command(flatten)]
@@ -108,7 +111,8 @@ enum VolumeVerb {
     Orphans(Orphans),
     Undelete(Undelete),
     Erase(Erase),
-    /// Print the password with which restic reads the backups of the cluster without quiltd. It never changes.
+    /// Print the password with which restic reads the cluster's volume backups without quiltd. The password never
+    /// changes.
     ///
     /// --cluster may be the ID of a deleted cluster.
     #[command(

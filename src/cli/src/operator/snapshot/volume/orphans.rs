@@ -1,5 +1,9 @@
 //! `quiltd backup volume orphans`: lists, adopts and removes *orphans*: data directories on nodes that belong to no
-//! PersistentVolumeClaim and that nothing deletes. To *adopt* an orphan is to make it the volume of a claim.
+//! PersistentVolumeClaim and that nothing deletes.
+//!
+//! To *adopt* an orphan is to make it the volume of a claim.
+//!
+//! `quiltd backup` and `quiltd operator snapshot` are two names of one command. The examples below use the second.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -29,11 +33,11 @@ use crate::scope::{Scope, TenantCluster};
 
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// List, adopt or remove data on nodes that no claim has and that nothing deletes.
+/// List, adopt or remove orphans: data on nodes that belongs to no PersistentVolumeClaim and that nothing deletes.
 ///
-/// These are directories that the control plane does not know, and released volumes with the policy Retain. Both appear
-/// after the control plane is restored from a backup. The restored control plane does not know the volumes that were
-/// created after that backup. It also retains the volumes that were being deleted at the time of the backup, because
+/// Orphans are directories that the control plane does not know, and released volumes with the policy Retain. Both
+/// appear after the control plane is restored from a backup. The restored control plane does not know the volumes that
+/// were created after the backup, and it retains the volumes that were being deleted at the time of the backup, because
 /// their deletion may have been undone later.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -49,31 +53,32 @@ pub(super) struct Orphans {
 
 #[derive(Debug, Subcommand)]
 enum OrphansVerb {
-    /// Give an orphan to a claim. The claim's Pods are deleted, and its present volume is kept. Asks for confirmation.
+    /// Make an orphan (data that belongs to no PersistentVolumeClaim) the volume of a claim. The claim's Pods are
+    /// deleted, and its present volume is kept. Asks for confirmation.
     #[command(
         after_help = "Examples:\n  quiltd operator snapshot volume orphans adopt pvc-4f1c09ab\n  quiltd operator snapshot volume orphans adopt pvc-4f1c09ab --to data-db-0 --namespace shop"
     )]
     Adopt {
         #[command(flatten)]
         named: NamedOrphan,
-        /// The claim, which need not exist; by default the orphan's former claim.
+        /// The claim that gets the data, which need not exist; by default the orphan's former claim.
         #[arg(long, value_parser = parse_name, value_name = "CLAIM")]
         to: Option<String>,
-        /// Namespace of that claim; by default that of the orphan's former claim.
+        /// Namespace of the claim that gets the data; by default the namespace of the orphan's former claim.
         #[arg(short, long, value_parser = parse_name)]
         namespace: Option<String>,
     },
-    /// Delete the data of an orphan for good. Asks for confirmation.
+    /// Delete an orphan (data that belongs to no PersistentVolumeClaim) for good. Asks for confirmation.
     #[command(after_help = "Examples:\n  quiltd operator snapshot volume orphans remove pvc-4f1c09ab")]
     Remove(NamedOrphan),
 }
 
 #[derive(Debug, clap::Args)]
 struct NamedOrphan {
-    /// Name of the orphan, as the list shows it.
+    /// Name of the orphan, as quiltd backup volume orphans lists it.
     #[arg(value_parser = parse_name)]
     name: String,
-    /// Its node, if several have an orphan with this name.
+    /// Node of the orphan, if several nodes have an orphan with this name.
     #[arg(long, value_parser = parse_name)]
     node: Option<String>,
     #[command(flatten)]

@@ -1,5 +1,7 @@
 //! `quiltd backup volume undelete` and `erase`: bring back deleted backups of PersistentVolumeClaims, or remove backups
 //! for good from the bucket that stores them.
+//!
+//! `quiltd backup` and `quiltd operator snapshot` are two names of one command. The examples below use the second.
 
 use clap::builder::PossibleValuesParser;
 use quilt_api_types::volume_backups::{BackupSet, ChangedBackups, EraseBackups, UndeleteBackups};
@@ -71,7 +73,7 @@ impl Claims {
     }
 }
 
-/// Bring back the backups that nodes have deleted within the last seven days.
+/// Bring back the backups of PersistentVolumeClaims that nodes have deleted within the last seven days.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator snapshot volume undelete data-db-0 --namespace shop\n  quiltd operator snapshot volume undelete --all-claims"
@@ -90,7 +92,8 @@ impl Undelete {
     }
 }
 
-/// Remove backups from the bucket for good, which makes room in the budget. Asks for confirmation.
+/// Remove backups of PersistentVolumeClaims from the S3 bucket for good, which makes room in the tenant's budget for
+/// backups. Asks for confirmation.
 ///
 /// --cluster may be the ID of a deleted cluster.
 #[derive(Debug, clap::Args)]
@@ -100,7 +103,8 @@ impl Undelete {
 pub(super) struct Erase {
     #[command(flatten)]
     claims: Claims,
-    /// The backups that nodes have deleted, those of earlier namespaces with the same name, or all.
+    /// Which backups to erase: deleted (by nodes, but can still be undeleted), earlier (of a deleted namespace whose
+    /// name is in use again), or all.
     #[arg(long, value_parser = PossibleValuesParser::new(BackupSet::NAMES), value_name = "SET")]
     which: String,
     #[command(flatten)]

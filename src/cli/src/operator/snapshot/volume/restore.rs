@@ -1,5 +1,7 @@
 //! `quiltd backup volume restore`: chooses the PersistentVolumeClaims (*claims*) to restore, and the data for each. An
 //! [`Exchange`] then gives the claims new volumes with that data.
+//!
+//! `quiltd backup` and `quiltd operator snapshot` are two names of one command. The examples below use the second.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,11 +25,11 @@ use crate::client::Connection;
 use crate::confirm::Confirm;
 use crate::scope::{Scope, TenantCluster};
 
-/// Bring claims back from their backups, or a claim from a volume that it had before.
+/// Restore PersistentVolumeClaims from their backups, or one claim from a volume that it had before.
 ///
-/// A node that suits the Pods checks its free disk space, and fills and verifies new volumes while the application
-/// runs. Then all claims switch to the new volumes together, and their Pods are deleted. The former volumes are kept,
-/// so quiltd undo takes the restore back. Shows its plan and asks for confirmation.
+/// A node on which the claims' Pods can run checks its free disk space, and fills and verifies new volumes while the
+/// application runs. Then all claims switch to the new volumes together, and their Pods are deleted. The former volumes
+/// are kept, so quiltd undo takes the restore back. Shows the plan and asks for confirmation.
 #[derive(Debug, clap::Args)]
 #[command(
     group(ArgGroup::new("claims").required(true).args(["claim", "pod", "all_claims", "node"])),
@@ -49,16 +51,17 @@ pub(super) struct Restore {
     /// Namespace of the claims; by default 'default', or all with --node.
     #[arg(short, long, value_parser = parse_name)]
     namespace: Option<String>,
-    /// ID of the backup or its beginning, or the name of a kept volume; by default the newest undamaged backup.
+    /// ID of the backup, a prefix of the ID, or the name of a former volume of the claim; by default the newest
+    /// undamaged backup.
     #[arg(long, conflicts_with_all = SEVERAL, value_parser = NonEmptyStringValueParser::new(), value_name = "ID")]
     backup: Option<String>,
     /// Restore into the claim with this name, and leave the original claim as it is.
     #[arg(long, conflicts_with_all = SEVERAL, value_parser = parse_name, value_name = "CLAIM")]
     to: Option<String>,
-    /// Node for the new volumes; by default their present node, or else the one that the scheduler prefers.
+    /// Node for the new volumes; by default the claims' present node, or else the one that the scheduler prefers.
     #[arg(long, value_parser = parse_name, value_name = "NODE")]
     to_node: Option<String>,
-    /// When restoring several claims, give an empty volume to each that has lost its data and has no backup.
+    /// When restoring several claims, give an empty volume to each claim that has lost its data and has no backup.
     #[arg(long, conflicts_with = "claim")]
     allow_empty: bool,
     /// Print the plan, and change nothing.
