@@ -35,7 +35,8 @@ const PREPARE: &str = r#"serve-images traefik
 /// `refused CODE TEXT COMMAND…` expects that exit code and text. `eventually COMMAND…` waits until it succeeds.
 const FUNCTIONS: &str = r#"refused() { local code=0; "${@:3}" &> said || code=$?; cat said; [ $code = "$1" ]; grep -qF -- "$2" said; }
     eventually() { until "$@"; do [ $SECONDS -lt 150 ] || return 1; sleep 0.5; done; }
-    # Until then, kubectl may choose a Pod that is being deleted.
+    # Succeeds if exactly one Pod of the given app exists, not counting failed Pods. Scripts wait for this after a
+    # rollout, because kubectl exec could otherwise choose an old Pod that is being deleted.
     has_one_pod() { [ "$(kubectl get pods -A -l "app=$1" --field-selector status.phase!=Failed -o name | wc -l)" = 1 ]; }"#;
 
 pub(crate) enum Step {
@@ -225,7 +226,7 @@ pub(crate) const THE_MOVE: [Step; 11] = [
         printf '.:5353 {\n hosts {\n 10.43.255.255 wiki.corp.example\n }\n}\n' > Corefile; coredns &> /dev/null &
         inside nslookup -type=a nas.example. | grep 192.0.2.7; inside nslookup -type=a host-1. | grep -w 10.0.0.1
         eventually inside curl -fs -m 5 blog.example
-        # No Service can have this address of their range.
+        # The last address of the Service range is never given to a Service, so Pods must reach a host that has it.
         ip address add 10.43.255.255 dev lan
         eventually inside curl -fs -m 5 wiki.corp.example:5000/v2/library/nginx/manifests/1.21
         refused 7 'Failed to connect' inside curl -sS -m 20 blog.blog:81

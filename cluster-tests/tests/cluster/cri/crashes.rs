@@ -26,7 +26,8 @@ const INVENTORY: &str = r#"
     find /run /var/lib/quilt-agent -regex '.*/[0-9]+\.[0-9]+\.[0-9]+\.[0-9]+'
     find /sys/fs/cgroup -name '*pod*-*' -o -name '*pod*_*'
     ls /var/lib/quilt-agent/pods /var/lib/kubelet/pods
-    # The agent's own ports change with each start, and it renews the elements that say that it serves the API and DNS.
+    # Hide what differs between two listings: the ports of the agent, which change with each start, and the expiring
+    # set elements that the agent keeps renewing while it serves the API and DNS to Pods.
     nft list ruleset | sed -E '/ (10.244.0.1|10.96.0.1|10.96.0.10) expires /d; s/[0-9]{5}/PORT/g'"#;
 
 /// Returns the manifest of the Pods. Each Pod has a network policy, a host port and a volume in memory, which all need

@@ -14,7 +14,7 @@ const FUNCTIONS: &str = r#"
     answer() { "$@" -s --connect-timeout ${connect_timeout:-1} 2> /dev/null | sed 's/.* //' || case $? in 7) echo refused;; 28) echo dropped;; esac; }
     outside() { answer curl "$@"; }
     from() { answer kubectl exec "$1" -- curl "${@:2}"; }
-    # The Pods that answer 30 connections.
+    # Opens 30 connections to the address in the last argument, and prints the names of the Pods that answer.
     spread() { "${@:1:$#-1}" -H Connection:close "${!#}/[1-30]" | sort -u | xargs; }
     expect() {
         local found
@@ -70,7 +70,7 @@ const STEPS: [(&str, &str); 8] = [
     (
         "a UDP flow moves to the new endpoint",
         r#"exec 3<> /dev/udp/10.0.0.1/$(node_port udp)
-        # Sends a DNS query, and prints whether that Pod has got one.
+        # Sends a DNS query on the open UDP socket. Prints IN who if the Pod in the argument has logged such a query.
         reaches() { printf '\0\1\1\0\0\1\0\0\0\0\0\0\3who\0\0\1\0\1' >&3; kubectl logs $1 -c dns | grep -o 'IN who' | uniq; }
         expect 'IN who' reaches one; timeout 20 head -c 1 <&3 > /dev/null
         kubectl patch service udp -p '{"spec": {"selector": {"name": "two"}}}'

@@ -70,7 +70,8 @@ async fn the_program_needs_no_library_and_resolves_names() -> Result<()> {
         status='./quiltd status --wait --address api.test --ca cp/ca.crt --token-file cp/admin.key'
         chroot empty $status
 
-        # The module of this host's glibc must not be loaded.
+        # Outside the chroot, nsswitch.conf names the NSS module myhostname. The static quiltd must resolve names
+        # without loading that module, which belongs to another glibc and could crash the program.
         grep '^hosts:.*myhostname.*dns' /etc/nsswitch.conf
         cd empty; $status"#;
     run_on_hosts(0, async |hosts| hosts.run(script).await.map(drop)).await

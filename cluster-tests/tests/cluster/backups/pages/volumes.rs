@@ -55,7 +55,8 @@ on_node "rm $data/after; touch $data/go"; resume
 await on_node "test -e $data/after && ! grep $volumes/.backup /proc/mounts"
 [ "$(count)" = "$before" ]
 
-# This restic leaves its lock, and the next run of the agent takes the backup.
+# Kill the agent while restic uploads. The killed restic leaves its lock in the repository, and the restarted agent
+# must still take the requested backup.
 on_node "head -c 20M /dev/urandom > $data/noise; chown 7:8 $data $data/noise; chmod 2750 $data; ln -s /etc $data/link"
 on_node "truncate --size 8M $data/holes"
 slow_down
@@ -71,7 +72,8 @@ quiltd backup volume prune data-db-0 --yes | grep 'kept 1$'
 quiltd backup volume undelete data-db-0
 [ "$(count)" = $((before + 1)) ]
 
-# At its budget a tenant learns the cause, and can still prune.
+# When the backups of a tenant exceed its budget, a new backup fails with an error that names the budget. Pruning and
+# erasing must still work.
 quiltd tenant budget set default --backup-bytes 1MiB
 fails 'exceeded budget' quiltd backup volume take data-db-0
 quiltd backup volume prune data-db-0 --yes | grep 'kept 1$'
