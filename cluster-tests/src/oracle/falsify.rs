@@ -264,7 +264,7 @@ fn falsify_watches(run: &mut Run, defect: Defect, rng: &mut Rng) -> Option<()> {
         }
 
         Defect::DropEverywhere => {
-            // The lost event is of an acknowledged write that another client has read.
+            // The lost event is of an acknowledged write that a client has read.
             let read = |revision: Revision| {
                 history.operations.iter().any(|one| match (&one.request, &one.outcome) {
                     (Request::Get { .. }, Outcome::Object(seen)) => seen.revision == revision,

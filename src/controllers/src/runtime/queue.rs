@@ -281,7 +281,7 @@ mod tests {
         assert_eq!(queue.pop(now, Revision::new(9)), Some(work("a")));
     }
 
-    /// The queue is quiet when nothing is ready or being done.
+    /// The queue is quiet when no work is ready, waits for the view, or is being done.
     #[test]
     fn a_queue_is_quiet_when_no_work_is_left() {
         let mut queue = Queue::default();
