@@ -72,7 +72,17 @@ impl Customer {
             Request::builder().method(method).uri(self.node.path(&format!("volumes/pvc-data/restic/own/{file}")));
         let request = request.header("x-quilt-node-token", &self.node.token).body(body).expect("a request");
         let quilt = Arc::clone(&self.plane.quilt);
-        async move { quilt.serve(request).await }.boxed()
+        let is_backup = method == "POST" && file.starts_with("snapshots/");
+        async move {
+            // Backups are ordered by the millisecond at which they arrive, so each one waits for the next millisecond.
+            let before_ms = quilt.api.replica.wall_ms();
+            while is_backup && quilt.api.replica.wall_ms() == before_ms {
+                tokio::task::yield_now().await;
+            }
+
+            quilt.serve(request).await
+        }
+        .boxed()
     }
 
     /// Sends the node's request for the file with this `content`. Returns the status.
