@@ -179,7 +179,8 @@ pub(super) async fn send_first(
     }));
     let response = response.await.map_err(|error| cause(&error))?;
 
-    // The task now ends once the sender and the last response were dropped, or the server closes the connection.
+    // The task now ends when the server closes the connection, or when all requests are written and the sender and the
+    // last response were dropped. So a server that answers without reading the request keeps the connection open.
     drop(task.detach());
     Ok((response, sender))
 }
