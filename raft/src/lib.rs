@@ -49,7 +49,8 @@ mod state;
 mod transport;
 
 pub use base::error::{
-    AdminError, AskError, OpenError, OverBudget, ProposeError, ReadError, SilentVoter, UnsafeChange, WatchError,
+    AdminError, AskError, OpenError, OverBudget, ProposeError, ReadError, SilentVoter, StopReason, UnsafeChange,
+    WatchError,
 };
 pub use base::leader_id::LeaderId;
 pub use base::settings::Timing;

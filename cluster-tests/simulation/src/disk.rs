@@ -31,6 +31,8 @@ use crate::snapshot::Snapshots;
 const SECTOR_BYTES: usize = 512;
 /// One write in this many fills the memtable, which is then flushed. Each disk draws one of these values.
 const FLUSH_ONE_IN: [u64; 3] = [15, 100, 300];
+/// The text of the error that the disk returns for a sync that it was told to fail.
+pub(crate) const FAILED_SYNC: &str = "the modelled disk failed a sync";
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SyncModel {
@@ -395,7 +397,7 @@ impl SimulatedLog {
                 // After a failed sync, the page cache marks the pages as clean.
                 self.disk.state.lock().written.clear();
             } else if fails {
-                let reason: Arc<str> = "the modelled disk failed a sync".into();
+                let reason: Arc<str> = FAILED_SYNC.into();
                 let mut queue = self.queue.lock();
                 queue.stopped = Some(Arc::clone(&reason));
                 let later = std::mem::take(&mut queue.waiting);

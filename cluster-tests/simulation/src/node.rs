@@ -6,10 +6,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quilt_proto::ReplicaId;
 use quilt_raft_simulated::model::Host;
-use quilt_raft_simulated::{Listener, Options, PeerIdentity, Replica, TransportOptions};
+use quilt_raft_simulated::{Listener, Options, PeerIdentity, Replica, StopReason, TransportOptions};
 use quilt_test_support::Rng;
 
-use crate::disk::{CrashKind, Disk, SyncModel};
+use crate::disk::{CrashKind, Disk, FAILED_SYNC, SyncModel};
 use crate::world::Simulation;
 
 /// The state of a machine while it runs.
@@ -116,7 +116,7 @@ impl Node {
                     if let Some(up) = node.up.lock().as_mut().filter(|up| up.host == here) {
                         up.replica = Some(replica.clone());
                     }
-                    replica.stopped().await
+                    replica.wait_for_stop().await
                 }
                 Err(error) => {
                     sim.checker.fail("a replica starts again", format!("replica {}: {error}", node.id));
@@ -125,8 +125,15 @@ impl Node {
             };
 
             sim.checker.note(&format!("stopped {}: {why}", node.id));
-            let has_stalled = why.contains("has stalled") && node.disk.is_slower_than(plan.disk_stalled);
-            if !why.contains("modelled disk") && !has_stalled && !node.disk.was_reverted() {
+            let has_disk_failed = match &why {
+                StopReason::DiskStalled(_) | StopReason::ThreadStalled(_) => {
+                    node.disk.is_slower_than(plan.disk_stalled)
+                }
+                // openraft passes the disk's error on only as text.
+                StopReason::RaftFailed(cause) => cause.contains(FAILED_SYNC),
+                _ => false,
+            };
+            if !has_disk_failed && !node.disk.was_reverted() {
                 sim.checker.fail("a replica stops only when its disk fails", format!("replica {}: {why}", node.id));
             }
             if let Some(up) = node.up.lock().as_mut().filter(|up| up.host == here) {

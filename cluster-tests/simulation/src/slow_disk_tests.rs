@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quilt_proto::{Key, Op, ReplicaId, Txn};
 use quilt_raft_simulated::model::{Host, World, now_ns, sleep};
-use quilt_raft_simulated::{Consistency, Replica, Status, Timing};
+use quilt_raft_simulated::{Consistency, Replica, Status, StopReason, Timing};
 
 use crate::checker::Checker;
 use crate::disk::{CrashKind, SyncModel};
@@ -254,8 +254,8 @@ fn a_stalled_disk_stops_its_leader() {
         let has_stopped = async || plane.node(stalled).has_failed().then_some(()).ok_or_else(|| "it runs".to_owned());
         let stopped = plane.sim.within("a stalled replica stops", DEADLINE, has_stopped).await;
         assert!(stopped.is_some(), "{:?}", plane.sim.checker.violation());
-        let why = run_on(&host, async move { replica.stopped().await }).await.expect("the host runs");
-        assert!(why.contains("has stalled"), "{why}");
+        let why = run_on(&host, async move { replica.wait_for_stop().await }).await.expect("the host runs");
+        assert!(matches!(why, StopReason::DiskStalled(_)), "{why}");
 
         plane.node(stalled).crash(CrashKind::Process, &plane.sim);
         plane.write_for(&others, SECOND / 2).await;

@@ -1,5 +1,7 @@
 //! The public errors of this crate, one enum for each kind of call. The API crates map them to HTTP statuses.
 
+use std::time::Duration;
+
 use quilt_proto::{ReplicaId, Revision};
 use quilt_shares::allowance::Exceeded;
 use quilt_state::Unsupported;
@@ -239,4 +241,33 @@ pub enum OpenError {
     Tls(String),
     #[error("cannot listen for peers: {0}")]
     Listen(#[source] std::io::Error),
+}
+
+/// Why a replica has stopped.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StopReason {
+    /// [`crate::Replica::shutdown`] was called.
+    #[error("shut down")]
+    ShutDown,
+    /// No write of the log has become durable for this long.
+    #[error(
+        "the disk with the log has stalled: nothing has become durable for {} s; check the disk and its host",
+        .0.as_secs()
+    )]
+    DiskStalled(Duration),
+    /// The thread that runs Raft has been blocked for this long.
+    #[error("the Raft thread has stalled: it has not run for {0:?}; check the disk and its host")]
+    ThreadStalled(Duration),
+    #[error("the state is damaged: {0}")]
+    StateDamaged(String),
+    #[error("the log is damaged: {0}")]
+    LogDamaged(String),
+    #[error("cannot flush the state: {0}")]
+    FlushFailed(String),
+    /// openraft has failed, for example after a failed sync. It keeps only the text of the cause.
+    #[error("{0}")]
+    RaftFailed(String),
+    /// openraft has stopped without reporting an error.
+    #[error("Raft has stopped")]
+    RaftStopped,
 }

@@ -13,6 +13,7 @@ use quilt_storage::LogEngine;
 use super::disk_policy::{RecentSyncs, Slowness, Voter};
 use crate::apply::state_machine::Raft;
 use crate::base::duration::millis;
+use crate::base::error::StopReason;
 use crate::base::types::{Metrics, TypeConfig};
 use crate::disk::pace::SLOT;
 use crate::disk::space::Measurement;
@@ -46,8 +47,8 @@ pub(crate) struct DiskWatch {
 }
 
 impl DiskWatch {
-    /// Watches until the disk has stalled, and returns a description.
-    pub(crate) async fn run(self) -> String {
+    /// Watches until the disk has stalled.
+    pub(crate) async fn run(self) -> StopReason {
         let mut recent = RecentSyncs::default();
         let mut slowness = Slowness::new(self.slow);
         let mut reluctance = Reluctance { leader_seen_at: TypeConfig::now(), campaigns: true };
@@ -55,10 +56,7 @@ impl DiskWatch {
         loop {
             let slot = self.disk.pace.sample(TypeConfig::now(), self.log.syncs());
             if slot.stuck >= self.stalled {
-                return format!(
-                    "the disk with the log has stalled: nothing has become durable for {} s; check the disk and its host",
-                    slot.stuck.as_secs()
-                );
+                return StopReason::DiskStalled(slot.stuck);
             }
 
             recent.push(slot.sync);

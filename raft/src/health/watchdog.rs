@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use openraft::type_config::TypeConfigExt;
 
+use crate::base::error::StopReason;
 use crate::base::host::{Handle, JoinHandle};
 use crate::base::types::TypeConfig;
 use crate::request::contact::{Contact, Health, STEP, STEPS};
@@ -38,9 +39,8 @@ impl Probe {
     }
 }
 
-/// Watches until the Raft thread has not run for `limit`, and returns a description. A suspension of the whole process
-/// counts as one step.
-pub(crate) async fn watch_threads(raft: Handle, api: Handle, health: Arc<Health>, limit: Duration) -> String {
+/// Watches until the Raft thread has not run for `limit`. A suspension of the whole process counts as one step.
+pub(crate) async fn watch_threads(raft: Handle, api: Handle, health: Arc<Health>, limit: Duration) -> StopReason {
     let mut raft = Probe::start(raft);
     let mut api = Probe::start(api);
     loop {
@@ -55,7 +55,7 @@ pub(crate) async fn watch_threads(raft: Handle, api: Handle, health: Arc<Health>
             health.publish(Contact::Hung);
         }
         if STEP * missed >= limit {
-            return format!("the Raft thread has stalled: it has not run for {limit:?}; check the disk and its host");
+            return StopReason::ThreadStalled(limit);
         }
     }
 }

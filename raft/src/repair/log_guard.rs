@@ -21,6 +21,7 @@ use quilt_storage::LogEngine;
 
 use crate::apply::state_machine::Raft;
 use crate::base::codec;
+use crate::base::error::StopReason;
 use crate::base::types::{LogId, TypeConfig, Vote, log_id};
 use crate::disk::snapshot::SnapshotHome;
 use crate::election::Lease;
@@ -215,7 +216,7 @@ impl LogGuard {
 
     fn stop_on_failure(&self, flushed: Result<(), StoreError>) {
         if let Err(error) = flushed {
-            self.stopper.stop(&format!("cannot flush the state: {error}"));
+            self.stopper.stop(StopReason::FlushFailed(error.to_string()));
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::apply::requests::Requests;
+use crate::base::error::StopReason;
 use crate::base::host::watch;
 use crate::request::read::ReadIndex;
 use crate::state::hub::Hub;
@@ -10,7 +11,7 @@ use crate::state::hub::Hub;
 /// Fails everything that waits on a replica, and keeps the reason. Clones stop the same replica.
 #[derive(Clone)]
 pub(crate) struct Stopper {
-    reason: Arc<watch::Sender<Option<String>>>,
+    reason: Arc<watch::Sender<Option<StopReason>>>,
     requests: Arc<Requests>,
     hub: Arc<Hub>,
     reads: Arc<ReadIndex>,
@@ -25,11 +26,11 @@ impl Stopper {
     }
 
     /// Stops the replica. Only the first reason is kept.
-    pub(crate) fn stop(&self, reason: &str) {
+    pub(crate) fn stop(&self, reason: StopReason) {
         self.reason.send_if_modified(|known| {
             let first = known.is_none();
             if first {
-                *known = Some(reason.to_owned());
+                *known = Some(reason);
             }
             first
         });
@@ -40,12 +41,12 @@ impl Stopper {
     }
 
     /// Why the replica has stopped, if it has.
-    pub(crate) fn reason(&self) -> Option<String> {
+    pub(crate) fn reason(&self) -> Option<StopReason> {
         self.reason.borrow().clone()
     }
 
     /// Receives the reason when the replica stops.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<String>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<StopReason>> {
         self.reason.subscribe()
     }
 }

@@ -58,7 +58,7 @@ use crate::apply::requests::{AdmittedTxn, RequestResult, Requests, TXN_ENCODED_B
 use crate::apply::retention::Retention;
 use crate::apply::state_machine::Raft;
 use crate::base::duration::millis;
-use crate::base::error::{AskError, OpenError, ProposeError, ReadError};
+use crate::base::error::{AskError, OpenError, ProposeError, ReadError, StopReason};
 use crate::base::host::{Handle, JoinHandle, Threads, watch};
 use crate::base::leader_id::LeaderId;
 use crate::base::stopwatch::Stage;
@@ -474,7 +474,7 @@ impl Replica {
         let (members, failures_tolerated) = status::members(&metrics, &inner.peers, report);
         let feature_level = FeatureLevels::new(mark.feature_level, &members);
 
-        let error = inner.stopper.reason();
+        let error = inner.stopper.reason().map(|reason| reason.to_string());
         let has_stopped_damaged =
             error.is_some() && (inner.snapshots.damage().is_some() || inner.log.damage().is_some());
         let removed = inner.removal.is_confirmed();
@@ -659,10 +659,15 @@ impl Replica {
     }
 
     /// Waits until the replica has stopped and returns the reason. A failed replica must be taken out of service.
-    pub async fn stopped(&self) -> String {
+    pub async fn wait_for_stop(&self) -> StopReason {
         let mut stopped = self.inner.stopper.subscribe();
         let reason = stopped.wait_for(Option::is_some).await;
-        reason.ok().and_then(|reason| reason.clone()).unwrap_or_default()
+        reason.ok().and_then(|reason| reason.clone()).unwrap_or(StopReason::ShutDown)
+    }
+
+    /// Like [`Replica::wait_for_stop`], but returns the reason as text.
+    pub async fn stopped(&self) -> String {
+        self.wait_for_stop().await.to_string()
     }
 
     /// Stops the replica: fails waiting calls, flushes the state and ends the threads.
@@ -670,7 +675,7 @@ impl Replica {
         let inner = &self.inner;
         let raft = inner.raft.clone();
         let ended = self.on_runtime(async move { raft.shutdown().await });
-        inner.stopper.stop("shut down");
+        inner.stopper.stop(StopReason::ShutDown);
         inner.services.clear();
         if ended.await.is_err() {
             // The runtime has ended: another call has shut the replica down.

@@ -9,7 +9,7 @@ use quilt_storage::LogEngine;
 use tokio::sync::mpsc;
 
 use super::Inner;
-use crate::base::error::ReadError;
+use crate::base::error::{ReadError, StopReason};
 use crate::base::host::{Handle, watch};
 use crate::base::types::TypeConfig;
 use crate::disk::snapshot::SnapshotHome;
@@ -144,7 +144,7 @@ fn monitor_health(inner: &Inner) {
         let watching =
             watch_threads(threads.control(), threads.api(), Arc::clone(&inner.health), inner.options.disk_stalled);
         let stopper = inner.stopper.clone();
-        drop(threads.watchdog().spawn(async move { stopper.stop(&watching.await) }));
+        drop(threads.watchdog().spawn(async move { stopper.stop(watching.await) }));
     }
 }
 
@@ -230,9 +230,9 @@ fn watch_disk(inner: &Inner) {
 }
 
 /// Stops the replica when `task` ends, for the reason that the task returns.
-fn stop_after(inner: &Inner, task: impl Future<Output = String> + Send + 'static) {
+fn stop_after(inner: &Inner, task: impl Future<Output = StopReason> + Send + 'static) {
     let stopper = inner.stopper.clone();
-    TypeConfig::spawn(async move { stopper.stop(&task.await) });
+    TypeConfig::spawn(async move { stopper.stop(task.await) });
 }
 
 /// Stops the replica, and openraft, when the storage finds damage.
@@ -243,7 +243,7 @@ fn stop_on_damage(inner: &Inner) {
     let log = Arc::clone(&inner.log);
     TypeConfig::spawn(async move {
         if let Some(reason) = wait_for_damage(&*snapshots, &*log, &stopper).await {
-            stopper.stop(&reason);
+            stopper.stop(reason);
             // Unless openraft stops too, peers would still get answers from the damaged state, and rely on the damaged
             // log.
             if let Err(error) = raft.shutdown().await {
@@ -255,13 +255,13 @@ fn stop_on_damage(inner: &Inner) {
 
 /// Waits until the storage finds damage in the state or the log, and describes it; `None` when the replica stops for
 /// another reason.
-async fn wait_for_damage(snapshots: &dyn SnapshotHome, log: &dyn LogEngine, stopper: &Stopper) -> Option<String> {
+async fn wait_for_damage(snapshots: &dyn SnapshotHome, log: &dyn LogEngine, stopper: &Stopper) -> Option<StopReason> {
     loop {
         if let Some(what) = snapshots.damage() {
-            return Some(format!("the state is damaged: {what}"));
+            return Some(StopReason::StateDamaged(what));
         }
         if let Some(what) = log.damage() {
-            return Some(format!("the log is damaged: {what}"));
+            return Some(StopReason::LogDamaged(what));
         }
         if stopper.reason().is_some() {
             return None;

@@ -8,6 +8,7 @@ use openraft::type_config::TypeConfigExt;
 
 use crate::apply::state_machine::Raft;
 use crate::base::codec::encode_members;
+use crate::base::error::StopReason;
 use crate::base::host::watch;
 use crate::base::types::{StoredMembership, TypeConfig};
 use crate::disk::snapshot::SnapshotHome;
@@ -52,7 +53,7 @@ pub(crate) async fn track(
     mut leadership: watch::Receiver<Leadership>,
     destination: watch::Sender<Destination>,
     snapshots: Arc<dyn SnapshotHome>,
-) -> String {
+) -> StopReason {
     use openraft::async_runtime::Select2;
     use openraft::async_runtime::watch::WatchReceiver as _;
 
@@ -86,7 +87,10 @@ pub(crate) async fn track(
         match TypeConfig::select2(metrics, leadership).await {
             Select2::First(Err(_)) | Select2::Second(Err(_)) => {
                 let state = raft.metrics().borrow_watched().running_state.clone();
-                return state.err().map_or_else(|| "Raft has stopped".to_owned(), |why| why.to_string());
+                return match state {
+                    Ok(()) => StopReason::RaftStopped,
+                    Err(why) => StopReason::RaftFailed(why.to_string()),
+                };
             }
             Select2::First(Ok(())) | Select2::Second(Ok(())) => {}
         }
