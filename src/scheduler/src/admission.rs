@@ -91,7 +91,7 @@ impl SchedulingAttempt {
     /// Passes the Binding of `pod` to `node` through admission. Returns the Binding as admission has changed it, or
     /// null if no webhook or policy reviews it.
     pub(crate) fn admit_binding(&self, pod: &Pod, node: &str, read: ReadRecord<'_>) -> Result<Value, WriteBlocked> {
-        let key = &pod.summary.meta.key;
+        let key = &pod.key;
         let Some(action) = self.find_action(Operation::Create, key, "binding") else { return Ok(Value::Null) };
 
         let binding = json!({

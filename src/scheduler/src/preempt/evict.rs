@@ -127,7 +127,7 @@ impl Batch {
             return false;
         }
 
-        let key = &pod.summary.meta.key;
+        let key = &pod.key;
         self.compare(CompareSubject::Pod(key.clone()), key, pod.revision);
         for object in changed {
             self.compare(CompareSubject::Pod(object.key.clone()), &object.key, object.revision);

@@ -202,7 +202,7 @@ impl ClusterRunner for Runner {
         self.preemptor.forget();
 
         for pod in self.snapshot.pods().filter(|pod| pod.is_waiting()) {
-            self.queue.push_inherited(&pod.summary.meta.key, pod.priority, pod.created, pod.summary.unschedulable);
+            self.queue.push_inherited(&pod.key, pod.priority, pod.created, pod.summary.unschedulable);
         }
         Ok(())
     }

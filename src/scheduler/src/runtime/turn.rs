@@ -276,7 +276,7 @@ impl Runner {
 
         let replaced = binding.pod.replaces.as_deref().and_then(|uid| self.snapshot.pod_by_uid(uid));
         if let Some(old) = replaced.filter(|old| !old.terminating) {
-            let old = load(read, &old.summary.meta.key, old.revision).ok_or(WriteBlocked::Outdated)?;
+            let old = load(read, &old.key, old.revision).ok_or(WriteBlocked::Outdated)?;
             attempt.admit_deletion(&old, read)?;
         }
 
@@ -295,7 +295,7 @@ impl Runner {
 
     /// Queues a Pod again with a backoff, after admission has refused a write for it.
     pub(super) fn pause_pod(&mut self, pod: &Pod) {
-        let key = &pod.summary.meta.key;
+        let key = &pod.key;
         let until = self.attempts.begin_pause(key, Instant::now());
         self.queue.back_off(key, pod.priority, pod.created, until);
     }
@@ -445,7 +445,7 @@ impl Runner {
     /// that watchers first see why the Pods are evicted. If it fails, the Pods' nodes remove them.
     async fn remove_graceless_victims(&mut self, evictions: &[(Pod, Eviction, String)]) -> Result<(), RunnerError> {
         for victim in evictions.iter().flat_map(|(_, eviction, _)| &eviction.victims) {
-            let key = &victim.summary.meta.key;
+            let key = &victim.key;
             let record = self.shared.replica.own_view().get(key)?;
             let Some(pod) = record.and_then(|record| StoredObject::parse(key.clone(), &record).ok()) else { continue };
 
