@@ -11,7 +11,7 @@ words! {
     AdminRole {
         /// Everything.
         Admin = "admin",
-        /// Read everything except Secrets, backups and the root key.
+        /// Read only, and no sensitive data such as Secrets, the contents of backups and the root key.
         View = "view",
     }
 }

@@ -50,8 +50,8 @@ enum KeysVerb {
     Create {
         /// Name of the key, for lists and the audit log.
         name: String,
-        /// What the key may do: admin allows everything, and view allows reading all but Secrets, backups and the root
-        /// key.
+        /// What the key may do: admin allows everything, and view allows reading, except for sensitive data such as
+        /// Secrets, the contents of backups and the root key.
         #[arg(long, default_value = "admin", value_parser = role_parser())]
         role: AdminRole,
         /// How long the key is valid, such as 8h. By default it does not expire.
@@ -95,7 +95,7 @@ enum KeysVerb {
         /// How long to wait for the end of the rotation.
         #[arg(long, default_value = "10m", value_parser = duration, value_name = "TIME")]
         wait_timeout: Duration,
-        /// Only show which key would be replaced.
+        /// Only show which key would be replaced, or the progress of a rotation that is under way.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
