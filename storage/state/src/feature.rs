@@ -65,10 +65,19 @@ pub enum Feature {
     /// Controllers store conditions that were only derived before, such as that the Pods of a lost node are not ready.
     /// Earlier releases would not clear these conditions.
     WrittenConditions,
+    /// A cluster can send the traffic between its nodes through WireGuard. Earlier releases would drop the setting from a
+    /// cluster that they change, and would leave the keys out of the network feed.
+    WireGuard,
+    /// The labels of k3s choose the nodes of a load balancer, and claims for its provisioner get volumes. Leaders of
+    /// earlier releases would undo the first, and ignore the second.
+    K3sConventions,
+    /// Replicas record the state of each file in their directory of manifests. Earlier releases do not have these
+    /// records.
+    ManifestStates,
 }
 
 impl Feature {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 17] = [
         Self::LevelInData,
         Self::SharedNames,
         Self::EncryptedBackups,
@@ -83,6 +92,9 @@ impl Feature {
         Self::BackupBudgets,
         Self::RevocableJoinTokens,
         Self::WrittenConditions,
+        Self::WireGuard,
+        Self::K3sConventions,
+        Self::ManifestStates,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -96,7 +108,10 @@ impl Feature {
             | Self::FinishedPods
             | Self::BackupBudgets
             | Self::RevocableJoinTokens
-            | Self::WrittenConditions => 4,
+            | Self::WrittenConditions
+            | Self::WireGuard
+            | Self::K3sConventions
+            | Self::ManifestStates => 4,
         }
     }
 
