@@ -84,6 +84,8 @@ pub use state::history::WINDOW_MIN as HISTORY_WINDOW_MIN;
 pub use state::hub::{Batch, EventStream};
 pub use state::meter::{Meter, Reservation};
 pub use state::view::{Consistency, HistoryRows, Limit, Page, View};
+#[cfg(not(simulated))]
+pub use transport::sockets::relay::RelayStream;
 pub use transport::{Listener, PeerIdentity, TransportOptions};
 #[cfg(not(simulated))]
 pub use transport::{Probe, peer_name, reachable, replica_of};

@@ -6,6 +6,7 @@
 //! - [`status`], [`alarms`] and `metrics`: what a replica reports about itself.
 //! - [`admin`]: changes to the control plane itself.
 //! - [`leader_request`] and [`while_leading`]: services and work that run on the leader.
+//! - `relay`: streams of bytes to other members, for the layers above.
 //!
 //! The other files are tests that need the internals of a whole replica.
 //!
@@ -28,6 +29,8 @@ mod options;
 mod peer_authentication;
 #[cfg(all(test, not(simulated)))]
 mod recent_tests;
+#[cfg(not(simulated))]
+mod relay;
 pub(crate) mod shares;
 pub(crate) mod status;
 mod tasks;

@@ -22,6 +22,7 @@ use crate::transport::sockets::dial::{
     CONNECTION_WINDOW_BYTES, DATA_PING_TIMEOUT, KEEP_ALIVE, SNAPSHOT_PING_TIMEOUT, STREAM_WINDOW_BYTES,
 };
 use crate::transport::sockets::purpose::Purpose;
+use crate::transport::sockets::relay;
 use crate::transport::sockets::stream::PeerStream;
 use crate::transport::sockets::tls::{self, Tls};
 
@@ -173,8 +174,34 @@ impl Acceptor {
                 });
                 handshaking.await.map_err(io::Error::other)?
             }
+            Some(Purpose::Relay) => self.accept_relay(socket, permit).await,
             None => Err(io::Error::other(format!("unknown connection purpose {first:#04x}"))),
         }
+    }
+
+    /// Passes a relay connection to the runtime of its server, if it comes from a member.
+    async fn accept_relay(self, socket: TcpStream, permit: tokio::sync::OwnedSemaphorePermit) -> io::Result<()> {
+        let server = self.service.peers.relay_server.read().clone();
+        let server = server.ok_or_else(|| io::Error::other("this replica serves no relay connections yet"))?;
+        relay::keep_alive(&socket)?;
+        let socket = socket.into_std()?;
+
+        let accepting = server.runtime.spawn(async move {
+            let stream = handshake(self.tls.relay_acceptor(), TcpStream::from_std(socket)?).await?;
+            drop(permit);
+            // A removed replica still has a valid certificate.
+            self.service.peers.get(stream.peer()).map_err(io::Error::other)?;
+
+            tokio::spawn((server.serve)(stream.into_tls()));
+            Ok::<_, io::Error>(())
+        });
+
+        // A replica asks all others at once, and drops the other connections when one has the tunnel. So a failure is
+        // usual.
+        if let Ok(Err(error)) = accepting.await {
+            tracing::debug!(%error, "a relay connection has failed");
+        }
+        Ok(())
     }
 }
 

@@ -93,6 +93,8 @@ pub(crate) struct Peers {
     /// Describes how the committed entries of this replica contradict those of its peers. Once this is set, this
     /// replica and its peers exchange only pings.
     pub(crate) conflict: OnceLock<String>,
+    #[cfg(not(simulated))]
+    pub(crate) relay_server: RwLock<Option<super::sockets::relay::RelayServer>>,
 }
 
 impl Peers {

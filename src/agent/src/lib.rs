@@ -34,6 +34,7 @@
 //!                     ├─► csi         with real containers: the CSI drivers
 //!                     ├─► eviction    with real containers: evicts pods when the node is short of a resource
 //!                     ├─► gateway     a TCP proxy through which containers reach the API
+//!                     ├─► tunnel      the connection through which replicas reach the HTTPS endpoint
 //!                     └─► kubelet     HTTPS endpoint
 //!                          ├─► metrics     of the agent, the host and containers
 //!                          ├─► logs        of containers
@@ -90,7 +91,7 @@ use std::sync::{Arc, Mutex};
 use futures::future::OptionFuture;
 use quilt_tls::crypto_provider;
 use tokio::net::TcpListener;
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -101,6 +102,7 @@ use crate::control_plane::events::EventReporter;
 use crate::control_plane::gateway::Gateway;
 use crate::control_plane::replicas::{Refresh, Replicas};
 use crate::control_plane::session::Session;
+use crate::control_plane::tunnel::TunnelKeeper;
 use crate::endpoint::kubelet::KubeletServer;
 use crate::endpoint::metrics::NodeMetrics;
 use crate::host::identity::DataDirectory;
@@ -364,6 +366,11 @@ async fn serve(
     }
     tasks.spawn(server.clone().serve(listener));
 
+    let (problem, tunnel_problem) = watch::channel(None);
+    let keeper = TunnelKeeper { control: control.clone(), session: session.clone(), problem };
+    let in_tunnel = server.clone();
+    tasks.spawn(keeper.run(move |stream| in_tunnel.serve_stream(stream)));
+
     let mut trust = Trust::new(Arc::clone(data), control, server, certificate, authority);
     let mut sync = Sync::new(session.clone(), pods.clone(), Finished(data.join("finished")));
 
@@ -387,12 +394,12 @@ async fn serve(
     tasks.spawn(supervisor::volumes::serve_backups(pods.clone(), session.clone()));
     tasks.spawn(pods.clone().clean_up());
     tasks.spawn(pods.volumes.clone().catch_up_directories());
-    let health = monitor.start(pods.clone());
+    let conditions = heartbeat::Conditions { health: monitor.start(pods.clone()), tunnel_problem };
 
     let mut on_shutdown = options.on_shutdown;
     let mut grace = None;
     let result = tokio::select! {
-        () = heartbeat::run(session.clone(), &node, &host, &pods, health, &mut trust, options) => {
+        () = heartbeat::run(session.clone(), &node, &host, &pods, conditions, &mut trust, options) => {
             // The task of the heartbeats has ended because the agent has to restart. It also ends if the node was
             // removed or this host is a copy of another; those cases are handled below.
             on_shutdown = OnShutdown::LeavePods;

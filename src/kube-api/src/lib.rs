@@ -68,5 +68,6 @@ pub const POOLS: &[quilt_shares::PoolSpec] = &[
     outbound::pools::QUICK_SCRAPES,
     outbound::pools::SLOW_SCRAPES,
     outbound::pools::NAME_LOOKUPS,
+    outbound::pools::TUNNEL_STREAMS,
     authn::logins::CONSOLE_LOGINS,
 ];

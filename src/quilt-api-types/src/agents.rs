@@ -246,6 +246,7 @@ pub struct Heartbeat {
     /// for as long as its heartbeats have this field.
     #[schemars(length(min = 1, max = 1_024))]
     pub network_problem: Option<String>,
+    pub tunnel: Option<crate::tunnel::TunnelReport>,
     #[serde(flatten)]
     pub report: NodeReport,
 }

@@ -15,7 +15,8 @@
 //! for its reader, and the end of one direction never cuts off the other.
 //!
 //! Read `command` and `outcome` first (what a command sees, in any protocol), then `websocket` and `spdy`. `relay` and
-//! `port` copy bytes between connections, and `progress` has the idle timeout.
+//! `port` copy bytes between connections, and `progress` has the idle timeout. All of that can run inside a [`tunnel`], which a
+//! node opens to a replica.
 #![forbid(unsafe_code)]
 
 mod command;
@@ -26,6 +27,7 @@ mod relay;
 pub mod spdy;
 #[cfg(test)]
 mod tests;
+pub mod tunnel;
 pub mod websocket;
 
 use bytes::Bytes;

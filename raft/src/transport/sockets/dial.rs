@@ -55,7 +55,7 @@ pub(crate) fn snapshots(id: u64, address: &str, tls: Arc<Tls>, on: &Handle) -> R
     channel(id, address, tls, Dials::default(), None)
 }
 
-async fn connect(address: &str, purpose: Purpose) -> io::Result<TcpStream> {
+pub(super) async fn connect(address: &str, purpose: Purpose) -> io::Result<TcpStream> {
     let mut socket = TcpStream::connect(address).await?;
     socket.set_nodelay(true)?;
     socket.write_all(&[purpose.byte()]).await?;

@@ -4,6 +4,7 @@
 pub(crate) mod dial;
 mod one_frame;
 pub(crate) mod purpose;
+pub(crate) mod relay;
 pub(crate) mod stream;
 pub(crate) mod tls;
 

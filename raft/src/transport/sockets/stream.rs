@@ -72,6 +72,10 @@ impl PeerStream {
         self.peer.0
     }
 
+    pub(crate) fn into_tls(self) -> TlsStream<TcpStream> {
+        self.stream
+    }
+
     fn inner(self: Pin<&mut Self>) -> Pin<&mut TlsStream<TcpStream>> {
         Pin::new(&mut self.get_mut().stream)
     }

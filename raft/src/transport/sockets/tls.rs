@@ -44,6 +44,8 @@ impl std::fmt::Debug for PeerIdentity {
 const DATA: &[u8] = b"h2";
 /// The ALPN protocol name of the connections that carry votes, heartbeats and pings.
 pub(crate) const CONTROL: &[u8] = b"quilt-control/1";
+/// The ALPN protocol name of relay connections.
+const RELAY: &[u8] = b"quilt-relay/1";
 
 /// The identity in use. It can be replaced, and new connections use the latest identity.
 pub(crate) struct Tls {
@@ -53,6 +55,7 @@ pub(crate) struct Tls {
 struct Configs {
     data: (Arc<ServerConfig>, Arc<ClientConfig>),
     control: (Arc<ServerConfig>, Arc<ClientConfig>),
+    relay: (Arc<ServerConfig>, Arc<ClientConfig>),
 }
 
 fn refused(error: impl std::fmt::Display) -> OpenError {
@@ -99,7 +102,7 @@ fn build_configs(id: ReplicaId, identity: PeerIdentity) -> Result<Configs, OpenE
         client.alpn_protocols = vec![protocol.to_vec()];
         (Arc::new(server), Arc::new(client))
     };
-    Ok(Configs { data: with_protocol(DATA), control: with_protocol(CONTROL) })
+    Ok(Configs { data: with_protocol(DATA), control: with_protocol(CONTROL), relay: with_protocol(RELAY) })
 }
 
 impl Tls {
@@ -128,6 +131,14 @@ impl Tls {
 
     pub(crate) fn control_connector(&self) -> TlsConnector {
         TlsConnector::from(Arc::clone(&self.current.read().control.1))
+    }
+
+    pub(crate) fn relay_acceptor(&self) -> TlsAcceptor {
+        TlsAcceptor::from(Arc::clone(&self.current.read().relay.0))
+    }
+
+    pub(crate) fn relay_connector(&self) -> TlsConnector {
+        TlsConnector::from(Arc::clone(&self.current.read().relay.1))
     }
 }
 

@@ -7,9 +7,11 @@
 //! | [`replicas`] | knows the addresses of the replicas and which of them are ready |
 //! | [`events`] | sends Kubernetes Events about pods in batches |
 //! | [`gateway`] | forwards the connections of containers to a replica that is ready |
+//! | [`tunnel`] | keeps open the connection through which replicas reach the node |
 
 pub(crate) mod client;
 pub(crate) mod events;
 pub mod gateway;
 pub mod replicas;
 pub(crate) mod session;
+pub(crate) mod tunnel;

@@ -8,6 +8,8 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use http::Response;
+use http::request::Parts;
 use parking_lot::RwLock;
 use quilt_objects::admission::review::Reviewer;
 use quilt_raft::Replica;
@@ -22,6 +24,7 @@ use crate::access::authn::external::ExternalLogins;
 use crate::access::authn::logins::{CONSOLE_LOGINS, Logins};
 use crate::access::limits::Limits;
 use crate::gate::{self, Gate, Parsers, Resources};
+use crate::http::problem::Problem;
 use crate::http::request_body::{BodyError, BodyLimits, BodyReader};
 use crate::http::request_metrics::RequestMetrics;
 use crate::kubernetes::documents::Documents;
@@ -30,7 +33,7 @@ use crate::kubernetes::health::HealthMetrics;
 use crate::kubernetes::metrics::MetricSource;
 use crate::kubernetes::streaming::STREAMS;
 use crate::kubernetes::verbs::watch::{Feeds, WATCH_EVENTS};
-use crate::outbound::{Reach, WebhookAllow};
+use crate::outbound::{Reach, TunnelOwner, WebhookAllow};
 use crate::store::Store;
 use crate::store::api_only::ApiOnly;
 use crate::store::budget::Budgets;
@@ -70,7 +73,7 @@ pub struct ApiOptions {
     pub parsers: Option<Handle>,
     /// The addresses at which webhooks may be called, besides the Pods of the built-in cluster.
     pub webhook_allow: Vec<WebhookAllow>,
-    /// The networks in which a replica may connect to nodes.
+    /// The networks in which a replica may dial nodes. Tunnels need none.
     ///
     /// If this is empty, a control plane on several hosts reaches only the nodes of the built-in cluster. A control
     /// plane that was created by a release of quiltd without this restriction also reaches the nodes of tenants.
@@ -189,6 +192,14 @@ impl Api {
     /// See [`BodyError`].
     pub async fn read_body(&self, body: Body, bytes_max: usize) -> Result<Bytes, BodyError> {
         self.bodies.read(body, gate::limit_body(bytes_max), &gate::holder()).await
+    }
+
+    /// Answers the request of an authenticated node for a tunnel.
+    ///
+    /// # Errors
+    /// The request does not ask for the protocol of tunnels, or this replica is cut off from the others.
+    pub fn accept_tunnel(&self, owner: TunnelOwner, parts: &Parts) -> Result<Response<Body>, Problem> {
+        self.writer.outbound.accept_tunnel(owner, parts)
     }
 
     /// Starts a graceful shutdown: `/readyz` fails, and open watches end. Other requests are still served.

@@ -3,6 +3,7 @@
 
 use std::error::Error;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -111,6 +112,7 @@ async fn open(
     let opened = async {
         match route {
             Route::Agent { node, pod, port } => secure(forward(outbound, node, pod, *port).await?, tls).await,
+            Route::Node { node, address } => secure(connect_from(outbound, node, *address).await?, tls).await,
             Route::Address(address) => secure(dial(route, *address, CONNECT_TIMEOUT).await?, tls).await,
             // Most replicas cannot reach the addresses of Pods directly, and must not wait long to find that out.
             Route::Fallback(address) => secure(dial(route, *address, HEAD_START).await?, tls).await,
@@ -143,6 +145,24 @@ async fn forward(outbound: &Outbound, node: &KubeletEndpoint, pod: &str, port: u
 
     let connection = hyper::upgrade::on(answer).await.map_err(|error| error.to_string())?;
     spdy::dial(TokioIo::new(connection), port).await.map_err(|error| error.to_string())
+}
+
+/// Asks an agent to connect to an address in its network.
+async fn connect_from(
+    outbound: &Outbound,
+    node: &KubeletEndpoint,
+    address: SocketAddr,
+) -> Result<impl Transport, String> {
+    let answer = node.exchange_in_tunnel(outbound, Request::connect(address.to_string())).await?;
+
+    let status = answer.status();
+    if !status.is_success() {
+        let message = read_message(answer.into_body()).await;
+        return Err(node.explain(status, &message));
+    }
+
+    let connection = hyper::upgrade::on(answer).await.map_err(|error| error.to_string())?;
+    Ok(TokioIo::new(connection))
 }
 
 /// Adds TLS to a stream, if `tls` is set.

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! Place ─► routes ─► Route::Agent ──► the agent of the Pod's node ─► the Pod
+//!                    Route::Node ───► the agent of one of the cluster's nodes ─► an address in its network
 //!                    Route::Address ─► an address in a network that the operator has allowed
 //!                    Route::Host ───► a host of --webhook-allow
 //! ```
@@ -12,16 +13,18 @@
 //!
 //! A replica connects directly to a tenant's Pod or host only if the operator has allowed its address. That the tenant
 //! names the address is never enough. Connections to nodes, and so to agents, have rules of their own in the module
-//! `node`.
+//! `node`. They go through `tunnels` where the agent has opened one.
 
 pub mod aggregation;
 pub(crate) mod allow;
 mod client_certificate;
 mod connect;
+mod exits;
 mod idle;
 mod node;
 pub(crate) mod pools;
 mod routes;
+mod tunnels;
 pub mod webhook;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -46,6 +49,8 @@ pub(crate) use self::node::{KubeletEndpoint, unreachable};
 use self::pools::OutboundPools;
 use self::routes::Route;
 pub(crate) use self::routes::{Place, ServicePort};
+pub use self::tunnels::TunnelOwner;
+use self::tunnels::Tunnels;
 
 /// The addresses of clouds' metadata services that are not link-local. They serve the credentials of the machine.
 const METADATA: [Ipv4Addr; 3] =
@@ -58,12 +63,14 @@ pub(crate) struct Outbound {
     front_proxy: FrontProxy,
     webhooks: Webhooks,
     pub(crate) pools: OutboundPools,
+    pub(crate) tunnels: Arc<Tunnels>,
 }
 
 impl Outbound {
     pub(crate) fn new(store: Arc<Store>, reach: Reach) -> Self {
         let pools = OutboundPools::open(store.replica.pools());
-        Self { store, reach, front_proxy: FrontProxy::default(), webhooks: Webhooks::default(), pools }
+        let tunnels = Tunnels::serve(&store.replica);
+        Self { store, reach, front_proxy: FrontProxy::default(), webhooks: Webhooks::default(), pools, tunnels }
     }
 }
 

@@ -4,6 +4,9 @@
 //! in two cases: the Node object has the certificate's hash, as the Nodes of agents do, or the cluster has issued the
 //! certificate to the kubelet of that node.
 //!
+//! The connection goes through the node's [tunnel](super::tunnels) if its agent opens one. Any other node is dialled, and
+//! so is a node whose tunnel is slow to answer.
+//!
 //! Tenants can write the Nodes of their clusters, and so register any address as a node. There are three defences:
 //! - The control plane never connects to special addresses, such as link-local ones and clouds' metadata services. It
 //!   connects to a tenant's node at a loopback address only if the replica advertises a loopback address itself.
@@ -15,25 +18,31 @@
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::{Either, select};
 use http::request::Builder;
 use http::{Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
+use quilt_api_types::tunnel;
 use quilt_proto::ClusterId;
 use quilt_raft::View;
-use quilt_values::field;
 use quilt_values::status::{Reason, Status};
 use quilt_values::well_known::{AGENT, KUBELET_CERT_SHA256};
+use quilt_values::{condition, field};
 use rustls::AlertDescription;
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
+use super::connect::Transport;
+use super::tunnels::NodeId;
 use super::{client_certificate, connect, may_connect};
 use crate::access::authn::certificate_authority::certificates;
 use crate::access::identity::NODE_USER;
@@ -44,6 +53,8 @@ use crate::store::directory::restriction_key;
 
 /// The time limit for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long only the tunnel of a node is tried, before the node is dialled as well.
+const TUNNEL_HEAD_START: Duration = Duration::from_secs(1);
 /// How long a node may take to start its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -51,10 +62,35 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CERTIFICATE_HINT: &str = "a kubelet needs a serving certificate of its cluster: set `serverTLSBootstrap: true` in its \
     configuration, and see with `kubectl get csr` whether its request is approved";
 
-#[derive(Debug)]
+/// What a Node says about its tunnel.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum TunnelState {
+    /// The node runs a kubelet, or an agent without tunnels.
+    Absent,
+    Expected,
+    /// The agent cannot open its tunnel, for this reason.
+    Broken(String),
+}
+
+impl TunnelState {
+    fn read(node: &Value) -> Self {
+        if field::text(node, &["metadata", "annotations", tunnel::ANNOTATION]).is_none() {
+            return Self::Absent;
+        }
+
+        match condition::get(node, tunnel::CONDITION) {
+            Some(broken) => Self::Broken(field::text_or_empty(broken, &["message"]).to_owned()),
+            None => Self::Expected,
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
 pub(crate) struct KubeletEndpoint {
     cluster: ClusterId,
     node: String,
+    uid: String,
+    tunnel: TunnelState,
     host: String,
     port: u16,
     certificate: Arc<AcceptedLeaf>,
@@ -102,6 +138,8 @@ impl KubeletEndpoint {
         Ok(Self {
             cluster: cluster.clone(),
             node: name.to_owned(),
+            uid: field::text_or_empty(node, &["metadata", "uid"]).to_owned(),
+            tunnel: TunnelState::read(node),
             host: host.ok_or_else(|| missing("address"))?.to_owned(),
             port: port
                 .and_then(|port| u16::try_from(port).ok())
@@ -116,6 +154,18 @@ impl KubeletEndpoint {
 
     pub(crate) const fn is_kubelet(&self) -> bool {
         self.is_kubelet
+    }
+
+    pub(super) fn expects_tunnel(&self) -> bool {
+        self.tunnel == TunnelState::Expected
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.node
+    }
+
+    pub(super) fn host(&self) -> &str {
+        &self.host
     }
 
     pub(crate) const fn port(&self) -> u16 {
@@ -149,34 +199,102 @@ impl KubeletEndpoint {
         request: Builder,
         body: Bytes,
     ) -> Result<Response<Incoming>, String> {
-        let failed = |why: String| format!("the request to node {:?} failed: {why}", self.node);
-        if self.needs_networks && outbound.reach.node_allow.is_empty() && !outbound.reach.is_on_one_host {
-            return Err(failed(
-                "the control plane connects to nodes of this cluster only in networks that its operator has allowed: \
-                 start every replica with --node-allow CIDR"
-                    .into(),
-            ));
-        }
+        let stream = Box::pin(self.connect(outbound)).await.map_err(|why| self.describe_failure(&why))?;
+        self.send_on(stream, request, body).await
+    }
 
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect(outbound)).await;
-        let stream = connected.unwrap_or_else(|_| Err("connecting timed out".into())).map_err(|why| {
-            if !self.is_tenant_node {
-                return failed(why);
-            }
-            tracing::info!(node = %self.node, host = %self.host, port = self.port, %why, "cannot connect to a node");
-            let why = "no connection to the address and with the certificate that the Node announces";
-            failed(if self.is_kubelet { format!("{why}; {CERTIFICATE_HINT}") } else { why.to_owned() })
-        })?;
+    /// Sends a request without a body, only through the tunnel. Unlike an address, a tunnel proves that the node belongs
+    /// to the cluster.
+    pub(super) async fn exchange_in_tunnel(
+        &self,
+        outbound: &Outbound,
+        request: Builder,
+    ) -> Result<Response<Incoming>, String> {
+        let stream = Box::pin(self.enter_tunnel(outbound)).await.map_err(|why| self.describe_failure(&why))?;
+        self.send_on(stream, request, Bytes::new()).await
+    }
 
+    fn describe_failure(&self, why: &str) -> String {
+        format!("the request to node {:?} failed: {why}", self.node)
+    }
+
+    async fn send_on(
+        &self,
+        stream: Box<dyn Transport>,
+        request: Builder,
+        body: Bytes,
+    ) -> Result<Response<Incoming>, String> {
         let request = request
             .header(http::header::HOST, format!("{}:{}", self.host, self.port))
             .body(Full::new(body))
-            .map_err(|error| failed(error.to_string()))?;
+            .map_err(|error| self.describe_failure(&error.to_string()))?;
 
-        let sent = tokio::time::timeout(RESPONSE_TIMEOUT, connect::send_first(Box::new(stream), request)).await;
-        let sent = sent.map_err(|_| failed("it did not respond in time".into()))?;
-        let (response, _sender) = sent.map_err(failed)?;
+        let sent = timeout(RESPONSE_TIMEOUT, connect::send_first(stream, request)).await;
+        let sent = sent.map_err(|_| self.describe_failure("it did not respond in time"))?;
+        let (response, _sender) = sent.map_err(|why| self.describe_failure(&why))?;
         Ok(response)
+    }
+
+    fn id(&self) -> NodeId {
+        NodeId { cluster: self.cluster.as_str().to_owned(), uid: self.uid.clone() }
+    }
+
+    /// Connects through the tunnel or to the node's address, whichever works first.
+    async fn connect(&self, outbound: &Outbound) -> Result<Box<dyn Transport>, String> {
+        let head_start = match self.tunnel {
+            // A new agent opens its tunnel before the Node says so.
+            _ if outbound.tunnels.ends_here(&self.id()) => TUNNEL_HEAD_START,
+            TunnelState::Absent => return self.dial(outbound).await,
+            TunnelState::Expected => TUNNEL_HEAD_START,
+            TunnelState::Broken(_) => Duration::ZERO,
+        };
+
+        let tunnel = pin!(self.enter_tunnel(outbound));
+        let dial = pin!(async {
+            sleep(head_start).await;
+            self.dial(outbound).await
+        });
+        let (in_tunnel, dialled) = match select(tunnel, dial).await {
+            Either::Left((Ok(stream), _)) | Either::Right((Ok(stream), _)) => return Ok(stream),
+            Either::Left((in_tunnel, dial)) => (in_tunnel, dial.await),
+            Either::Right((dialled, tunnel)) => (tunnel.await, dialled),
+        };
+
+        in_tunnel.or_else(|first| dialled.map_err(|second| format!("{first}. It cannot be dialled either: {second}")))
+    }
+
+    async fn enter_tunnel(&self, outbound: &Outbound) -> Result<Box<dyn Transport>, String> {
+        let connecting = async {
+            let opened = outbound.tunnels.open_stream(&outbound.store.replica, &self.id()).await;
+            self.secure(outbound, opened.map_err(|why| why.to_string())?).await
+        };
+        let connected = timeout(CONNECT_TIMEOUT, connecting).await;
+        let connected = connected.unwrap_or_else(|_| Err("its agent does not answer in a tunnel".into()));
+
+        connected.map_err(|why| match &self.tunnel {
+            TunnelState::Broken(problem) => problem.clone(),
+            TunnelState::Absent | TunnelState::Expected => why,
+        })
+    }
+
+    /// Connects to the address that the Node announces, if that is allowed.
+    async fn dial(&self, outbound: &Outbound) -> Result<Box<dyn Transport>, String> {
+        if self.needs_networks && outbound.reach.node_allow.is_empty() && !outbound.reach.is_on_one_host {
+            return Err("the control plane connects to nodes of this cluster only in networks that its operator has \
+                allowed: start every replica with --node-allow CIDR"
+                .into());
+        }
+
+        let connecting = async { self.secure(outbound, self.open_socket(outbound).await?).await };
+        let connected = timeout(CONNECT_TIMEOUT, connecting).await;
+        connected.unwrap_or_else(|_| Err("connecting timed out".into())).map_err(|why| {
+            if !self.is_tenant_node {
+                return why;
+            }
+            tracing::info!(node = %self.node, host = %self.host, port = self.port, %why, "cannot connect to a node");
+            let why = "no connection to the address and with the certificate that the Node announces";
+            if self.is_kubelet { format!("{why}; {CERTIFICATE_HINT}") } else { why.to_owned() }
+        })
     }
 
     async fn resolve_host(&self, outbound: &Outbound) -> io::Result<Vec<SocketAddr>> {
@@ -196,13 +314,7 @@ impl KubeletEndpoint {
         lookup.await?
     }
 
-    async fn connect(&self, outbound: &Outbound) -> Result<tokio_rustls::client::TlsStream<TcpStream>, String> {
-        let credential =
-            client_certificate::issue(outbound, self.cluster.as_str()).map_err(|error| error.to_string())?;
-        let config = quilt_tls::tls_client_with(Arc::<AcceptedLeaf>::clone(&self.certificate))
-            .map_err(|error| error.to_string())?
-            .with_client_cert_resolver(credential);
-
+    async fn open_socket(&self, outbound: &Outbound) -> Result<TcpStream, String> {
         let mut allowed = self.resolve_host(outbound).await.map_err(|error| error.to_string())?;
         let may_be_local = !self.is_tenant_node || outbound.reach.is_on_one_host;
         allowed.retain(|address| may_connect(address.ip(), may_be_local));
@@ -218,13 +330,25 @@ impl KubeletEndpoint {
         let stream = TcpStream::connect(allowed.as_slice()).await.map_err(|error| error.to_string())?;
         // Nagle's algorithm would delay the keys that are typed into a terminal.
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
+        Ok(stream)
+    }
+
+    /// Starts TLS with the node. In a tunnel too, so that neither a proxy nor a relaying replica reads the stream.
+    async fn secure(&self, outbound: &Outbound, stream: impl Transport) -> Result<Box<dyn Transport>, String> {
+        let credential =
+            client_certificate::issue(outbound, self.cluster.as_str()).map_err(|error| error.to_string())?;
+        let config = quilt_tls::tls_client_with(Arc::<AcceptedLeaf>::clone(&self.certificate))
+            .map_err(|error| error.to_string())?
+            .with_client_cert_resolver(credential);
+
         let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
-        TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
+        let secured = TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
             if self.is_kubelet && is_about_certificate(&error) {
                 return format!("{error}; {CERTIFICATE_HINT}");
             }
             error.to_string()
-        })
+        })?;
+        Ok(Box::new(secured))
     }
 }
 

@@ -45,6 +45,14 @@ pub(crate) const NAME_LOOKUPS: PoolSpec = PoolSpec {
     beyond: "further ones wait, within the time for connecting",
 };
 
+pub(crate) const TUNNEL_STREAMS: PoolSpec = PoolSpec {
+    name: "tunnel_streams",
+    holds: "connections to nodes in the tunnels that end at this replica, also those of other replicas",
+    unit: Unit::Count,
+    size: Size { total: 2_048, share: 64, common: 896, reserve: 128 },
+    beyond: "503",
+};
+
 pub(crate) struct OutboundPools {
     pub(crate) webhook_calls: Arc<Pool>,
     pub(crate) api_probes: Arc<Pool>,

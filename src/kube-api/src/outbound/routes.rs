@@ -1,9 +1,11 @@
 //! [`Route`]: finds the ways from a replica to a Service, a Pod or a host.
 //!
 //! Tenants can write every object that is read here, so an address in such an object is not trusted. An *agent* is this
-//! project's alternative to the kubelet. A Pod on an agent's node is reached through that agent, by the Pod's uid. An
-//! address is dialed directly only if the operator has allowed its network.
+//! project's alternative to the kubelet. A Pod on an agent's node is reached through that agent, by the Pod's uid. Any
+//! other address is reached through the cluster's own nodes. It is dialed directly only if the operator has allowed its
+//! network.
 
+use std::cell::OnceCell;
 use std::error::Error;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -14,6 +16,7 @@ use quilt_values::field;
 use serde_json::Value;
 
 use super::allow::{self, authority, normalize_host};
+use super::exits::Exits;
 use super::{KubeletEndpoint, Reach, may_connect};
 use crate::store::directory::{self, Cluster};
 use crate::store::{self, ENDPOINT_SLICES, ENDPOINTS, NODES, PODS, SERVICES, StoredObject};
@@ -42,6 +45,8 @@ pub(crate) enum Place {
 pub(super) enum Route {
     /// Through the agent of the Pod's node, which forwards the port. `pod` is `namespace/name/uid`.
     Agent { node: Box<KubeletEndpoint>, pod: String, port: u16 },
+    /// Through the tunnel of a node of the cluster, whose agent connects to the address.
+    Node { node: Box<KubeletEndpoint>, address: SocketAddr },
     /// An address in a network that the operator has allowed.
     Address(SocketAddr),
     /// The address of a Pod in an allowed network. It is tried only after the route through the Pod's agent.
@@ -54,6 +59,7 @@ impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Agent { pod, port, .. } => write!(f, "{pod}:{port}"),
+            Self::Node { node, address } => write!(f, "{address}@{}", node.name()),
             Self::Address(address) | Self::Fallback(address) => write!(f, "{address}"),
             Self::Host(host, port) => f.write_str(&authority(host, *port)),
         }
@@ -82,7 +88,7 @@ impl Place {
     pub(super) fn routes(&self, reach: &Reach, view: &View, cluster: &str) -> Result<Vec<Route>, String> {
         let found = || -> Result<Vec<Route>, Box<dyn Error>> {
             let cluster = directory::find(view, cluster)?.ok_or("the cluster was deleted")?.cluster;
-            let finder = RouteFinder { reach, view, cluster: &cluster };
+            let finder = RouteFinder::new(reach, view, &cluster);
             match self {
                 Self::Service(service) => finder.service(service),
                 Self::Pod { namespace, name, port } => finder.pod(namespace, name, *port),
@@ -97,9 +103,19 @@ struct RouteFinder<'a> {
     reach: &'a Reach,
     view: &'a View,
     cluster: &'a Cluster,
+    /// Read when the first endpoint needs them.
+    exits: OnceCell<Result<Exits, ReadError>>,
 }
 
-impl RouteFinder<'_> {
+impl<'a> RouteFinder<'a> {
+    const fn new(reach: &'a Reach, view: &'a View, cluster: &'a Cluster) -> Self {
+        Self { reach, view, cluster, exits: OnceCell::new() }
+    }
+
+    fn is_built_in(&self) -> bool {
+        self.cluster.id == ClusterId::built_in().as_str()
+    }
+
     fn host(&self, host: &str, port: u16) -> Result<Vec<Route>, Box<dyn Error>> {
         allow::check_host(&self.reach.webhook_allow, host, port)?;
         Ok(vec![Route::Host(host.to_owned(), port)])
@@ -154,8 +170,8 @@ impl RouteFinder<'_> {
         Ok(routes)
     }
 
-    /// Returns the routes to one endpoint: to its address, or through the agent if it is a Pod on an agent's node. The
-    /// address of such a Pod may follow as a fallback.
+    /// Returns the routes to one endpoint. A Pod on an agent's node is reached through that agent, and its address may
+    /// follow as a fallback.
     fn endpoint(&self, namespace: &str, endpoint: &Endpoint) -> Result<Vec<Route>, Box<dyn Error>> {
         let view = self.view;
         let cluster = self.cluster.id.as_str();
@@ -168,8 +184,13 @@ impl RouteFinder<'_> {
         let address = self.address(ip, pod.as_ref(), node.as_ref()).map(|address| SocketAddr::new(address, *port));
         let agent =
             node.and_then(|node| KubeletEndpoint::for_node(view, &ClusterId(cluster.to_owned()), &node.value).ok());
+        let is_on_kubelet = agent.as_ref().is_some_and(KubeletEndpoint::is_kubelet);
         let Some((agent, pod)) = agent.filter(|agent| !agent.is_kubelet()).zip(pod) else {
-            return Ok(vec![Route::Address(address?)]);
+            // The same private address may be another tenant's in a network of `--node-allow`. So a tenant's own nodes
+            // come first, except for Pods on kubelets, to whose network an agent need not have a route.
+            let prefers_address = address.is_ok() && (is_on_kubelet || self.is_built_in());
+            let through_nodes = if prefers_address { Vec::new() } else { self.route_through_nodes(ip, *port)? };
+            return Ok(if through_nodes.is_empty() { vec![Route::Address(address?)] } else { through_nodes });
         };
 
         let pod = format!("{namespace}/{}/{}", pod.name(), pod.uid());
@@ -185,10 +206,20 @@ impl RouteFinder<'_> {
         Ok(routes)
     }
 
+    /// Returns the routes to an address through the nodes of the cluster. There are none if no node has a tunnel, or if the
+    /// address is special, such as a node's loopback.
+    fn route_through_nodes(&self, ip: &str, port: u16) -> Result<Vec<Route>, ReadError> {
+        let Some(ip) = ip.parse().ok().filter(|ip| may_connect(*ip, false)) else { return Ok(Vec::new()) };
+        let exits = self.exits.get_or_init(|| Exits::read(self.view, &self.cluster.id));
+
+        let address = SocketAddr::new(ip, port);
+        let nearest = exits.as_ref().map_err(Clone::clone)?.find_nearest(ip);
+        Ok(nearest.into_iter().map(|node| Route::Node { node: Box::new(node.clone()), address }).collect())
+    }
+
     /// Parses `ip`, and checks that a replica may connect to it. `pod` has that address, and is on `node`.
     fn address(&self, ip: &str, pod: Option<&StoredObject>, node: Option<&StoredObject>) -> Result<IpAddr, String> {
-        let is_built_in = self.cluster.id == ClusterId::built_in().as_str();
-        let may_be_local = is_built_in || self.reach.is_on_one_host;
+        let may_be_local = self.is_built_in() || self.reach.is_on_one_host;
         let address = ip.parse::<IpAddr>().ok().filter(|address| may_connect(*address, may_be_local));
         let address = address.ok_or_else(|| format!("{ip:?} is not an address of a host"))?;
 
@@ -291,7 +322,7 @@ mod tests {
 
     /// Returns a view with the Services `hook` and `sliced`, whose endpoint is `pod` with the address `ip`. The nodes
     /// `kubelet` and `agent` have the address `10.9.9.9`.
-    async fn view(ip: &str, pod: &Value) -> View {
+    async fn view(ip: &str, pod: &Value, more_nodes: &[Value]) -> View {
         let put = |kind: ResourceKind, namespace: &str, name: &str, value: Value| -> Op {
             let key = kind.key("c", namespace, name).expect("a key");
             record::put(&key, &value, bytes::Bytes::new()).into()
@@ -310,7 +341,7 @@ mod tests {
         let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": "sliced"}}, "ports": ports,
             "endpoints": [{"addresses": [ip]}, {"addresses": ["10.1.0.9"], "conditions": {"ready": false}}]});
 
-        let ops = vec![
+        let mut ops = vec![
             put(SERVICES, "n", "hook", service.clone()),
             put(SERVICES, "n", "sliced", service),
             put(ENDPOINTS, "n", "hook", endpoints),
@@ -319,6 +350,9 @@ mod tests {
             put(NODES, "", "kubelet", node("false")),
             put(NODES, "", "agent", node("true")),
         ];
+        for node in more_nodes {
+            ops.push(put(NODES, "", field::text_or_empty(node, &["metadata", "name"]), node.clone()));
+        }
 
         let replica = Replica::memory(ReplicaId(1)).await;
         replica.propose(Txn::new(Vec::new(), ops), Duration::from_secs(10)).await.expect("stored");
@@ -332,14 +366,17 @@ mod tests {
     /// Returns the routes to a Service, or the refusal, as text. `network` is the allowed Pod network; `--node-allow`
     /// has 10.1.0.0/24.
     async fn resolve(network: &str, name: &str, port: u16, ip: &str, pod: &Value) -> String {
+        resolve_in(&view(ip, pod, &[]).await, network, name, port)
+    }
+
+    fn resolve_in(view: &View, network: &str, name: &str, port: u16) -> String {
         let pods = network.parse().expect("a network");
         let nodes = "10.1.0.0/24".parse().expect("a network");
         let reach = Reach::new(vec![pods], vec![nodes], None, None);
-        let view = view(ip, pod).await;
         let cluster = cluster(network);
 
         let service = ServicePort { namespace: "n".into(), name: name.into(), port };
-        match (RouteFinder { reach: &reach, view: &view, cluster: &cluster }).service(&service) {
+        match RouteFinder::new(&reach, view, &cluster).service(&service) {
             Ok(routes) => routes.iter().map(Route::to_string).collect::<Vec<_>>().join(" "),
             Err(why) => why.to_string(),
         }
@@ -357,6 +394,42 @@ mod tests {
             ("hook", 80, "agent", "10.244.1.2", "no service port 80 found for service \"hook\""),
         ] {
             assert_eq!(resolve("10.244.0.0/16", name, port, ip, &pod(node, ip)).await, expected);
+        }
+    }
+
+    /// Returns a Node whose agent opens a tunnel, and whose condition of this type is true.
+    fn node_with_tunnel(name: &str, address: &str, condition: &str) -> Value {
+        let annotations = json!({quilt_api_types::tunnel::ANNOTATION: "true"});
+        json!({"metadata": {"name": name, "labels": {AGENT: "true"}, "annotations": annotations}, "status": {
+            "conditions": [{"type": condition, "status": "True"}],
+            "addresses": [{"type": "InternalIP", "address": address}],
+            "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}}})
+    }
+
+    /// 10.1.0.0/24 is in `--node-allow`, and may be the network of another tenant.
+    #[tokio::test]
+    async fn a_tenants_addresses_are_reached_only_through_its_nearest_nodes() {
+        let nodes = [
+            node_with_tunnel("far", "172.16.0.1", "Ready"),
+            node_with_tunnel("lost", "192.168.1.11", "DiskPressure"),
+            node_with_tunnel("office", "192.168.7.1", "Ready"),
+            node_with_tunnel("shop", "192.168.1.20", "Ready"),
+        ];
+
+        for (name, node, ip, expected) in [
+            ("sliced", "", "192.168.1.10", "192.168.1.10:9443@shop 192.168.1.10:9443@office"),
+            ("sliced", "", "10.1.0.2", "10.1.0.2:9443@far 10.1.0.2:9443@office"),
+            ("hook", "kubelet", "10.1.0.2", "10.1.0.2:9443"),
+            ("hook", "kubelet", "192.168.7.9", "192.168.7.9:9443@office 192.168.7.9:9443@shop"),
+        ] {
+            let view = view(ip, &pod(node, ip), &nodes).await;
+            assert_eq!(resolve_in(&view, "10.244.0.0/16", name, 443), expected);
+        }
+
+        for special in ["127.0.0.1", "169.254.169.254"] {
+            let view = view(special, &pod("", special), &nodes).await;
+            let refused = resolve_in(&view, "10.244.0.0/16", "sliced", 443);
+            assert!(refused.contains("is not an address of a host"), "{refused}");
         }
     }
 

@@ -15,7 +15,7 @@ use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::leader::request_leader;
 use quilt_kube_api::write::admission::Part;
 use quilt_proto::leader_service::{EventsRequest, NodeName, PodEvent};
-use quilt_raft::View;
+use quilt_raft::{Feature, View};
 use quilt_values::event::{DUPLICATE_NODE, NETWORK_UNAVAILABLE};
 use quilt_values::{condition, field, well_known};
 use serde_json::{Map, Value};
@@ -74,12 +74,15 @@ pub(crate) async fn heartbeat(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     let name = call.check(|view| call.agent(view, cluster, node).map(|agent| agent.node.name().to_owned())).await?;
-    let (Heartbeat { state, host, network_problem, report }, faults) = fields::read_with_faults(body)?;
+    let (Heartbeat { state, host, network_problem, tunnel, report }, faults) = fields::read_with_faults(body)?;
     let report = NodeReport::read(report, faults)?;
     let state = parse_state(&state)?;
     report.check()?;
     if let Some(problem) = &network_problem {
         fields::check_length("network_problem", problem, PROBLEM_CHARACTERS_MAX)?;
+    }
+    if let Some(problem) = tunnel.as_ref().and_then(|tunnel| tunnel.problem.as_ref()) {
+        fields::check_length("tunnel.problem", problem, PROBLEM_CHARACTERS_MAX)?;
     }
 
     let alive = |name| Beat::Confirmed(NodeName { cluster: cluster.to_owned(), node: name });
@@ -103,6 +106,10 @@ pub(crate) async fn heartbeat(
         }
 
         apply_network_problem(network_problem.as_deref(), node, &now);
+        super::tunnel::apply_annotation(tunnel.as_ref(), node);
+        if call.replica().is_active(Feature::WrittenConditions) {
+            super::tunnel::apply_condition(tunnel.as_ref(), node, &now);
+        }
         report.apply(node, Reach::Own, &now);
         resources::copy_extended(node);
         if let Some(ca) = ca {

@@ -10,7 +10,7 @@
 //! | get Pods, each object once | `objects` | `listing`, `changes` |
 //! | get Pods, as one document | `placements` | `assignments`, `materials`, `known_lists`, `changes` |
 //! | run Pods | `report`, `events`, `tokens`, `access_reviews` | |
-//! | network | `network`, `peers` | |
+//! | network | `network`, `peers`, `tunnel` | |
 //! | volumes | `volumes`, `orphans`, `claims`, `csi`, `csi_node` | |
 
 pub(crate) mod access_reviews;
@@ -37,6 +37,7 @@ pub(crate) mod register;
 pub(crate) mod registration_batcher;
 pub(crate) mod report;
 pub(crate) mod tokens;
+pub(crate) mod tunnel;
 pub(crate) mod unchanged;
 pub(crate) mod volumes;
 

@@ -208,6 +208,11 @@ pub(super) const fn download(id: &'static str, summary: &'static str, media_type
     Operation { media_type: Some(media_type), ..get::<String>(id, summary) }
 }
 
+/// A GET that switches its connection to another protocol.
+pub(super) const fn upgrade(id: &'static str, summary: &'static str) -> Operation {
+    get::<()>(id, summary).answers::<()>(101).without_json().refuses(&[Code::BadRequest])
+}
+
 /// A POST that takes no request body.
 pub(super) const fn action(id: &'static str, summary: &'static str) -> Operation {
     operation("POST", id, summary)

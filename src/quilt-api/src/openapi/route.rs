@@ -107,6 +107,7 @@ pub(crate) enum AgentVerb<'a> {
     Restic { volume: &'a str },
     Peers,
     Network,
+    Tunnel,
 }
 
 impl<'a> Route<'a> {

@@ -207,6 +207,10 @@ impl Quilt {
             return Box::pin(restic::serve(&self.backups, &call, [cluster, node, volume], parts, body)).await;
         }
 
+        if let Route::Agent { cluster, node, verb: AgentVerb::Tunnel } = route {
+            return Box::pin(agent::tunnel::open(&call, cluster, node, parts)).await;
+        }
+
         // The handlers' futures are boxed, so that a GET that waits long for a change does not hold as much memory as
         // the largest handler needs.
         if *method == Method::GET {

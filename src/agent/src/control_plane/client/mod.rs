@@ -26,7 +26,7 @@ use tracing::{debug, info, warn};
 pub(crate) use self::evidence::{Answer, Doubt};
 use self::evidence::{Evidence, parse_answer, parse_refusal};
 use crate::control_plane::replicas::{
-    Discovery, PROBE_TIMEOUT, Replica, Replicas, http_client, root_cause, tls_config,
+    Discovery, PROBE_TIMEOUT, Replica, Replicas, http_client, root_cause, tls_config, use_proxy,
 };
 use crate::error::AgentError;
 use crate::host::identity::{DataDirectory, Identity, new_key};
@@ -190,7 +190,7 @@ impl ControlPlane {
         let trusted = self.trusted.lock().unwrap_or_else(PoisonError::into_inner);
         let config = tls_config(&trusted, self.replicas.given()).map_err(|error| error.to_string())?;
 
-        let builder = Client::builder().use_preconfigured_tls(config).http1_only().no_proxy();
+        let builder = use_proxy(Client::builder()).use_preconfigured_tls(config).http1_only();
         let builder = builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(PAUSE_MAX);
         // By default the kernel would end an upload whose data the replica leaves unread for 30 s while it serves other
         // uploads.

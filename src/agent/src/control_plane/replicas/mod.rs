@@ -8,6 +8,7 @@
 //! has answered a probe. The caller decides how old that answer may be.
 
 mod members;
+mod proxy;
 mod race;
 mod replica;
 mod tls;
@@ -17,12 +18,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use reqwest::Client;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use self::members::Members;
 pub use self::members::read_advertised;
+use self::proxy::PROXY;
+pub(crate) use self::proxy::use_proxy;
 pub(crate) use self::race::race;
 use self::replica::Health;
 pub use self::replica::Replica;
@@ -81,6 +84,8 @@ struct Inner {
     discovery: Discovery,
     timeout: Duration,
     state: Mutex<State>,
+    /// The URL of the replica that was chosen last.
+    in_use: watch::Sender<Option<String>>,
 }
 
 #[derive(Debug)]
@@ -90,8 +95,6 @@ struct State {
     members: Members,
     /// The given replicas, followed by the learned ones.
     all: Vec<Arc<Replica>>,
-    /// The URL of the replica that was chosen last.
-    in_use: Option<String>,
 }
 
 impl State {
@@ -111,13 +114,13 @@ impl Replicas {
     #[must_use]
     pub fn new(given: Vec<String>, http: Client, discovery: Discovery, timeout: Duration) -> Self {
         let all = given.iter().map(|url| Arc::new(Replica::new(url.clone(), true))).collect();
-        let mut state = State { http, members: Members::default(), all, in_use: None };
+        let mut state = State { http, members: Members::default(), all };
         if let Discovery::On(Some(file)) = &discovery {
             state.set_members(Members::read(file, &given));
         }
 
         Self {
-            inner: Arc::new(Inner { given, discovery, timeout, state: Mutex::new(state) }),
+            inner: Arc::new(Inner { given, discovery, timeout, state: Mutex::new(state), in_use: watch::Sender::default() }),
             measures_round_trips: false,
         }
     }
@@ -155,11 +158,10 @@ impl Replicas {
 
     /// Lists all replicas but those in `except`. The replica in use is first, and replicas that have failed are last.
     pub(crate) fn by_preference(&self, except: &[Arc<Replica>]) -> Vec<Arc<Replica>> {
-        let state = self.state();
-        let mut all = state.all.clone();
+        let mut all = self.state().all.clone();
         all.retain(|replica| except.iter().all(|other| other.url != replica.url));
         // The keys are cached, because the health may change during the sort.
-        all.sort_by_cached_key(|one| (one.health() == Health::Failed, state.in_use.as_ref() != Some(&one.url)));
+        all.sort_by_cached_key(|one| (one.health() == Health::Failed, !self.is_in_use(one)));
         all
     }
 
@@ -242,10 +244,22 @@ impl Replicas {
     }
 
     fn prefer(&self, replica: &Replica) {
-        let before = self.state().in_use.replace(replica.url.clone());
-        if let Some(before) = before.filter(|before| *before != replica.url) {
+        if self.is_in_use(replica) {
+            return;
+        }
+
+        if let Some(before) = self.inner.in_use.send_replace(Some(replica.url.clone())) {
             info!(from = %before, to = %replica.url, "using another replica");
         }
+    }
+
+    fn is_in_use(&self, replica: &Replica) -> bool {
+        self.inner.in_use.borrow().as_ref() == Some(&replica.url)
+    }
+
+    /// Returns a receiver of the URL of the replica that requests go to first.
+    pub(crate) fn watch_in_use(&self) -> watch::Receiver<Option<String>> {
+        self.inner.in_use.subscribe()
     }
 
     /// Probes a replica, and returns whether it is ready. Any status below 500 counts as ready, because a proxy in
@@ -260,9 +274,11 @@ impl Replicas {
             }
             Err(error) => {
                 replica.mark_failed(&root_cause(&error));
+                error.url().inspect(|url| PROXY.note_failure(url));
                 return Err(error);
             }
         };
+        PROXY.note_success(response.url());
 
         // The body must be read, so that the connection can be used again.
         let body = response.chunk().await.ok().flatten().unwrap_or_default();
@@ -367,7 +383,7 @@ impl Replicas {
     /// Does the same as [`Replicas::supervise`], but begins to probe only once other requests have failed at this
     /// replica or gone elsewhere.
     pub(crate) async fn supervise_if_suspect(&self, replica: &Arc<Replica>) {
-        while replica.health() != Health::Failed && self.state().in_use.as_ref() == Some(&replica.url) {
+        while replica.health() != Health::Failed && self.is_in_use(replica) {
             sleep(PROBE_INTERVAL).await;
         }
         self.supervise(replica).await;

@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use super::proxy::PROXY;
 use crate::host::progress::LastProgress;
 
 /// The time limit for connecting and one small request is at least this many round trips. TCP, TLS and the request take
@@ -65,8 +66,7 @@ impl Replica {
 
     pub(crate) async fn connect(&self) -> io::Result<TcpStream> {
         let url = Url::parse(&self.url).map_err(io::Error::other)?;
-        let (host, port) = url.host_str().zip(url.port_or_known_default()).ok_or(io::ErrorKind::InvalidInput)?;
-        TcpStream::connect((host.trim_matches(['[', ']']), port)).await
+        PROXY.connect(&url).await
     }
 
     /// Returns the time limit for connecting and one small request: `usual`, or more if the link is known to need it.

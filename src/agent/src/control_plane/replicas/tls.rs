@@ -12,6 +12,7 @@ use rustls::client::danger::ServerCertVerifier;
 use rustls::{ClientConfig, Error, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
+use super::proxy::use_proxy;
 use super::replica::EXCHANGE_TIMEOUT_MAX;
 use crate::error::AgentError;
 
@@ -47,16 +48,15 @@ pub fn tls_config(authority: &[CertificateDer<'static>], given: &[String]) -> Re
     Ok(quilt_tls::tls_client_with(verifier)?.with_no_client_auth())
 }
 
-/// Builds a client for a program that keeps running, with the trust of [`tls_config`]. It ignores HTTP proxies.
+/// Builds a client for a program that keeps running, with the trust of [`tls_config`]. It uses `HTTPS_PROXY`.
 ///
 /// # Errors
 /// A certificate is invalid, or there is none.
 pub fn http_client(authority: &[CertificateDer<'static>], given: &[String]) -> Result<Client, AgentError> {
     let mut config = tls_config(authority, given).map_err(|error| AgentError::Tls(error.to_string()))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Client::builder()
+    use_proxy(Client::builder())
         .use_preconfigured_tls(config)
-        .no_proxy()
         .connect_timeout(EXCHANGE_TIMEOUT_MAX)
         .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
         .http2_keep_alive_interval(PING_INTERVAL)

@@ -206,6 +206,11 @@ impl Session {
         Ok(self.send(ApiRequest::post(self.path("/access-reviews"), body)).await?.body)
     }
 
+    /// Begins the request for a tunnel to the replica at `url`. It does not fail over, because it upgrades its connection.
+    pub(crate) fn request_tunnel(&self, client: &reqwest::Client, url: &str) -> reqwest::RequestBuilder {
+        client.get(format!("{url}{}", self.path("/tunnel"))).header("x-quilt-node-token", &self.inner.identity.token)
+    }
+
     fn path(&self, tail: &str) -> String {
         format!("{}{tail}", self.inner.base)
     }

@@ -3,7 +3,7 @@
 //!
 //! Logs and connections are only for the control plane, which proves itself with a client certificate. Every other
 //! client is *anonymous*. The control plane in turn pins the certificate of this endpoint, whose hash it got when the
-//! node registered.
+//! node registered. The server is the same on its port and in the node's tunnel.
 
 mod clients;
 
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream;
+use futures::{FutureExt, stream};
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
@@ -22,11 +22,13 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use quilt_api_types::nodes::NodeEndpoint;
+use quilt_streams::tunnel;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::CertificateDer;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tracing::{Instrument, debug};
@@ -59,6 +61,15 @@ type Body = BoxBody<Bytes, io::Error>;
 enum Client {
     Authenticated,
     Anonymous,
+}
+
+/// How a connection has reached the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Entrance {
+    /// Any tenant can write this port into a Node, and have the control plane dial it.
+    Port,
+    /// Only requests of the node's own cluster enter the tunnel.
+    Tunnel,
 }
 
 #[derive(Clone)]
@@ -109,21 +120,32 @@ impl KubeletServer {
                     continue;
                 }
             };
-            tokio::spawn(self.clone().connection(stream, anonymous.admit(from.ip())));
+
+            // The control plane may call a webhook through this connection. Such a call consists of small messages, each
+            // of which waits for the one before, so Nagle's algorithm would delay it.
+            let _only_slower = stream.set_nodelay(true);
+            let displaced = anonymous.admit(from.ip()).map(drop);
+            tokio::spawn(self.clone().connection(stream, Entrance::Port, displaced));
         }
+    }
+
+    /// Serves a stream of the node's tunnel in a task.
+    pub(crate) fn serve_stream(&self, stream: tunnel::Stream) {
+        tokio::spawn(self.clone().connection(stream, Entrance::Tunnel, std::future::pending()));
     }
 
     /// Serves one connection. An anonymous connection also ends when it is idle, or when it is `displaced` by newer
     /// ones.
-    async fn connection(self, stream: TcpStream, mut displaced: oneshot::Receiver<()>) {
-        // The control plane may call a webhook through this connection. Such a call consists of small messages, each of
-        // which waits for the one before, so Nagle's algorithm would delay it.
-        let _only_slower = stream.set_nodelay(true);
-
+    async fn connection(
+        self,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        entrance: Entrance,
+        mut displaced: impl Future<Output = ()> + Unpin,
+    ) {
         let tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let handshake = tokio::select! {
             handshake = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => handshake,
-            _ = &mut displaced => return,
+            () = &mut displaced => return,
         };
         let stream = match handshake {
             Ok(Ok(stream)) => stream,
@@ -145,6 +167,7 @@ impl KubeletServer {
         let requested = Arc::new(Notify::new());
         let displaced = if client == Client::Anonymous { Some(displaced) } else { None };
         let requests = Arc::clone(&requested);
+        let may_connect = client == Client::Authenticated && entrance == Entrance::Tunnel;
         let service = service_fn(move |request: Request<Incoming>| {
             requested.notify_one();
             let pods = pods.clone();
@@ -153,7 +176,9 @@ impl KubeletServer {
             async move {
                 let is_upgrade = request.headers().contains_key(header::UPGRADE);
                 Ok::<_, Infallible>(if is_upgrade && client == Client::Authenticated {
-                    streaming.respond(request).map(|body| body.map_err(|never| match never {}).boxed())
+                    streaming.respond(request).map(box_body)
+                } else if request.method() == Method::CONNECT && may_connect {
+                    streaming.connect(request).await.map(box_body)
                 } else if let Some(response) = scrape(&metrics, client, &request).await {
                     response
                 } else {
@@ -168,7 +193,7 @@ impl KubeletServer {
             None => served.await,
             Some(displaced) => tokio::select! {
                 result = served => result,
-                _ = displaced => Err("others need its place".into()),
+                () = displaced => Err("others need its place".into()),
                 () = wait_until_idle(&requests) => Err("it is idle".into()),
             },
         };
@@ -230,7 +255,7 @@ async fn scrape(metrics: &NodeMetrics, client: Client, request: &Request<Incomin
     } else {
         metrics.serve(endpoint).await
     };
-    Some(response.map(|body| body.map_err(|never| match never {}).boxed()))
+    Some(response.map(box_body))
 }
 
 fn refuse_method() -> Response<Body> {
@@ -311,8 +336,11 @@ fn container_logs(pods: &Pods, request: LogRequest) -> Response<Body> {
 }
 
 fn text(status: StatusCode, text: &str) -> Response<Body> {
-    let body = Full::new(Bytes::copy_from_slice(text.as_bytes())).map_err(|never| match never {}).boxed();
-    respond(status, body)
+    respond(status, box_body(Full::new(Bytes::copy_from_slice(text.as_bytes()))))
+}
+
+fn box_body(body: Full<Bytes>) -> Body {
+    BodyExt::boxed(body.map_err(|never| match never {}))
 }
 
 fn respond(status: StatusCode, body: Body) -> Response<Body> {

@@ -8,6 +8,7 @@
 //! passes the client's [`Streams`] to [`Call::run`], and sends the [`Outcome`] to the client. A command keeps running
 //! when its client has disconnected. The protocols and the containers know nothing of each other.
 
+mod connect;
 mod port_forward;
 mod request;
 
@@ -79,6 +80,20 @@ impl Streaming {
         self.accept(request).unwrap_or_else(|refusal| refusal)
     }
 
+    /// Answers an authenticated `CONNECT`.
+    pub(crate) async fn connect(&self, request: Request<Incoming>) -> Answer {
+        let accepted = async {
+            self.admit_connection()?;
+            connect::accept(self.permit()?, request).await
+        };
+        accepted.await.unwrap_or_else(|refusal| refusal)
+    }
+
+    fn admit_connection(&self) -> Result<(), Answer> {
+        let admitted = self.pods.runtime.admit_client(ClientRequest::Connection);
+        admitted.map_err(|text| refusal(StatusCode::NOT_IMPLEMENTED, text))
+    }
+
     fn accept(&self, request: Request<Incoming>) -> Result<Answer, Answer> {
         if let Some((namespace, name, uid)) = port_forward::parse(request.uri().path()) {
             let state = self.pod(namespace, name, uid)?;
@@ -122,9 +137,7 @@ impl Streaming {
         let state = self.pods.find(namespace, name).filter(|state| state.pod().uid == uid);
         let state = state.ok_or_else(|| refusal(StatusCode::NOT_FOUND, "pod does not exist"))?;
 
-        if let Err(text) = self.pods.runtime.admit_client(ClientRequest::Connection) {
-            return Err(refusal(StatusCode::NOT_IMPLEMENTED, text));
-        }
+        self.admit_connection()?;
         Ok(state)
     }
 

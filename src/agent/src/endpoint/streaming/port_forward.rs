@@ -191,13 +191,13 @@ async fn dial(pod: &PodState, address: Option<IpAddr>, port: u16) -> Result<TcpS
         format!(
             "error forwarding port {port} to pod {}: failed to connect to {host}:{port} inside the pod: {}",
             pod.pod().uid,
-            reason(&error)
+            describe_error(&error)
         )
     })
 }
 
 /// Describes a connection error. For the common errors, the text leaves out the operating system's error number.
-fn reason(error: &io::Error) -> String {
+pub(super) fn describe_error(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         io::ErrorKind::TimedOut => "connection timed out".to_owned(),

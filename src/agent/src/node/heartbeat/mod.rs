@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use quilt_api_types::agents::{DeviceCount, Heartbeat, NodeImage, NodeReport};
 use quilt_api_types::nodes::NodeState;
+use quilt_api_types::tunnel::TunnelReport;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -46,6 +47,12 @@ struct Description {
     images: Option<Vec<NodeImage>>,
 }
 
+/// The sources of the node's conditions. A change in one of them is sent at once.
+pub(crate) struct Conditions {
+    pub(crate) health: watch::Receiver<Health>,
+    pub(crate) tunnel_problem: watch::Receiver<Option<String>>,
+}
+
 /// Sends heartbeats until the node is removed, this host is refused because another host runs the same node, or the
 /// agent has to restart.
 pub(crate) async fn run(
@@ -53,10 +60,11 @@ pub(crate) async fn run(
     node: &NodeInfo,
     host: &Host,
     pods: &Pods,
-    mut health: watch::Receiver<Health>,
+    conditions: Conditions,
     trust: &mut Trust,
     options: &AgentOptions,
 ) {
+    let Conditions { mut health, mut tunnel_problem } = conditions;
     let interval = options.heartbeat;
     let mut restart = restart::Restart::load(options);
     let mut meter = UsageMeter::default();
@@ -82,9 +90,8 @@ pub(crate) async fn run(
         }
 
         last_problem = lost.or_else(|| pods.runtime.network_problem());
-        let network_problem = last_problem
-            .as_ref()
-            .map(|text| text.replace(char::is_control, " ").chars().take(PROBLEM_CHARACTERS_MAX).collect());
+        let network_problem = last_problem.as_deref().map(clip_problem);
+        let tunnel = Some(TunnelReport { problem: tunnel_problem.borrow_and_update().as_deref().map(clip_problem) });
 
         let measured = timeout(MEASURE_TIMEOUT, meter.measure(pods)).await.ok().flatten();
         if measured.is_some() {
@@ -112,7 +119,7 @@ pub(crate) async fn run(
         let state = if is_runtime_down { NodeState::NotReady } else { NodeState::Ready };
         let reported = restart.as_ref().map(|restart| restart.header.clone());
         let heartbeat =
-            Heartbeat { state: state.to_string(), host: Some(host.claim(is_replaced)), network_problem, report };
+            Heartbeat { state: state.to_string(), host: Some(host.claim(is_replaced)), network_problem, tunnel, report };
 
         let answer = session.heartbeat(&heartbeat, trust.sha256(), reported.as_deref()).await;
         let was_replaced = is_replaced;
@@ -147,6 +154,7 @@ pub(crate) async fn run(
                 tokio::select! {
                     () = sleep(interval) => {}
                     () = changed(&mut health) => {}
+                    () = changed(&mut tunnel_problem) => {}
                     // Wait a little after a change, because a device plugin may report its devices one by one.
                     () = changed(&mut devices).then(|()| sleep(interval / 10)) => {}
                 }
@@ -162,6 +170,11 @@ pub(crate) async fn run(
             }
         }
     }
+}
+
+/// Returns a problem as one line of the length that a heartbeat may have.
+fn clip_problem(text: &str) -> String {
+    text.replace(char::is_control, " ").chars().take(PROBLEM_CHARACTERS_MAX).collect()
 }
 
 /// Describes the problem and how to fix it if the host no longer has the node's address.

@@ -50,6 +50,11 @@ pub(super) static GROUP: Group = Group {
                 .conditional()],
         },
         Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/tunnel",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Tunnel },
+            operations: &[upgrade("openTunnel", "Open the WebSocket through which replicas reach the node")],
+        },
+        Path {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/placements",
             route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Placements },
             operations: &[get::<Assignments>("listAssignments", "List what the node has to run")
