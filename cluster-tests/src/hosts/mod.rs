@@ -6,6 +6,8 @@
 //! `systemctl`. So the shell commands on the *pages* of the manual (the Markdown files in `docs/`) run here as they are
 //! written.
 //!
+//! The script `site` moves hosts behind a NAT router.
+//!
 //! The hosts have their own network, processes and cgroups. Their files are in memory, and the sysctls of the machine
 //! are read-only. The hosts end with the test, even if the test is killed. The scripts in `cluster-tests/src/hosts/bin`
 //! create them, and explain how.
