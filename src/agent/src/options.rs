@@ -123,6 +123,8 @@ pub struct ContainerOptions {
     pub egress_limit_mbit: u32,
     /// Whether nodes on the same link are reached by VXLAN too.
     pub force_vxlan: bool,
+    /// The UDP port at which the node receives WireGuard.
+    pub wireguard_port: u16,
     /// The MTU of the network interfaces of Pods. By default it is derived from the node's interface.
     pub mtu: Option<u16>,
     /// The sysctls that Pods may set besides the safe ones: names, or prefixes followed by `*`.
@@ -151,6 +153,7 @@ impl Default for ContainerOptions {
             dns_port: 1053,
             egress_limit_mbit: 0,
             force_vxlan: false,
+            wireguard_port: quilt_api_types::network::WIREGUARD_PORT,
             mtu: None,
             unsafe_sysctls: Vec::new(),
             has_default_seccomp: true,

@@ -117,6 +117,9 @@ struct ContainerFlags {
     /// Use VXLAN also to nodes on the same link, for networks that drop packets with the addresses of pods.
     #[arg(long)]
     force_vxlan: bool,
+    /// UDP port for WireGuard, if the cluster uses it; 51820 by default.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    wireguard_port: Option<u16>,
     /// MTU of new pods; by default that of the node's link, less 50 for VXLAN.
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u16).range(576..))]
     mtu: Option<u16>,
@@ -172,6 +175,7 @@ impl ContainerFlags {
             ("--dns-port", self.dns_port.is_some()),
             ("--egress-limit-mbit", self.egress_limit_mbit.is_some()),
             ("--force-vxlan", self.force_vxlan),
+            ("--wireguard-port", self.wireguard_port.is_some()),
             ("--mtu", self.mtu.is_some()),
             ("--allowed-unsafe-sysctls", !self.allowed_unsafe_sysctls.is_empty()),
             ("--no-default-seccomp", self.no_default_seccomp),
@@ -194,6 +198,7 @@ impl ContainerFlags {
             dns_port: self.dns_port.unwrap_or(default.dns_port),
             egress_limit_mbit: self.egress_limit_mbit.unwrap_or(default.egress_limit_mbit),
             force_vxlan: self.force_vxlan,
+            wireguard_port: self.wireguard_port.unwrap_or(default.wireguard_port),
             mtu: self.mtu,
             unsafe_sysctls: self.allowed_unsafe_sysctls,
             has_default_seccomp: !self.no_default_seccomp,

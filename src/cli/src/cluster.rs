@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use quilt_api_types::Verbatim;
 use quilt_api_types::clusters::{
-    self, ClusterTimeouts, Clusters, DeletedClusters, JoinToken, JoinTokenInfo, JoinTokens, NewCluster, NewJoinToken,
+    self, ClusterSettings, Clusters, DeletedClusters, JoinToken, JoinTokenInfo, JoinTokens, NewCluster, NewJoinToken,
 };
 use quilt_host::exit::Failure;
 use quilt_host::output;
@@ -55,6 +55,9 @@ enum ClusterVerb {
         /// Prefix length of the part of --pod-cidr that each node gets.
         #[arg(long, default_value_t = clusters::NODE_CIDR_PREFIX, value_name = "BITS")]
         node_cidr_prefix: u8,
+        /// Encrypt the traffic between the Pods of different nodes with WireGuard, which also connects nodes behind NAT.
+        #[arg(long)]
+        wireguard: bool,
         /// Delete the cluster after this time, such as 2h; by default the cluster does not expire.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         ttl: Option<Duration>,
@@ -97,8 +100,8 @@ enum ClusterVerb {
         #[arg(value_parser = parse_token_id)]
         id: String,
     },
-    /// Set a cluster's timeouts for nodes that send no heartbeats. Needs the admin key.
-    #[command(after_help = "Examples:\n  quiltd cluster set default --node-timeout 40s --placement-grace 2m")]
+    /// Set a cluster's timeouts for nodes that send no heartbeats, or switch WireGuard on or off. Needs the admin key.
+    #[command(after_help = "Examples:\n  quiltd cluster set default --node-timeout 40s --placement-grace 2m\n  quiltd cluster set default --wireguard on")]
     Set {
         /// ID of the cluster.
         cluster: String,
@@ -112,6 +115,9 @@ enum ClusterVerb {
         /// tolerations of their own.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         pod_toleration: Option<Duration>,
+        /// Whether the traffic between the Pods of different nodes goes through WireGuard.
+        #[arg(long, value_name = "STATE")]
+        wireguard: Option<Switch>,
     },
     Export(super::restore::Export),
     /// Delete a cluster with its nodes and everything in it. Asks for confirmation.
@@ -135,12 +141,18 @@ enum ClusterVerb {
     },
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Switch {
+    On,
+    Off,
+}
+
 const CLUSTERS: &str = "/api/clusters";
 
 impl Cluster {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         match &self.verb {
-            ClusterVerb::Create { name, pod_cidr, service_cidr, node_cidr_prefix, ttl } => {
+            ClusterVerb::Create { name, pod_cidr, service_cidr, node_cidr_prefix, wireguard, ttl } => {
                 let name = name.clone();
                 let pod_cidr = pod_cidr.clone();
                 let service_cidr = service_cidr.clone();
@@ -151,6 +163,7 @@ impl Cluster {
                     pod_cidr,
                     service_cidr,
                     node_cidr_prefix,
+                    wireguard: wireguard.then_some(true),
                     ttl_secs,
                     ..NewCluster::default()
                 })
@@ -180,27 +193,30 @@ impl Cluster {
                 output::note(&format!("join token {id} revoked"));
                 Ok(())
             }
-            ClusterVerb::Set { cluster, node_timeout, placement_grace, pod_toleration } => {
-                let change = ClusterTimeouts {
+            ClusterVerb::Set { cluster, node_timeout, placement_grace, pod_toleration, wireguard } => {
+                let change = ClusterSettings {
                     node_timeout_secs: node_timeout.map(whole_seconds),
                     placement_grace_secs: placement_grace.map(whole_seconds),
                     pod_toleration_secs: pod_toleration.map(whole_seconds),
+                    wireguard: wireguard.map(|switch| switch == Switch::On),
                 };
-                if change == ClusterTimeouts::default() {
+                if change == ClusterSettings::default() {
                     return Err(Failure::Usage(
-                        "--node-timeout, --placement-grace or --pod-toleration is required".into(),
+                        "--node-timeout, --placement-grace, --pod-toleration or --wireguard is required".into(),
                     )
                     .into());
                 }
 
                 let path = format!("/api/admin/clusters/{cluster}");
                 let set: Verbatim<clusters::Cluster> = self.connection.request(&Method::PATCH, &path, &change)?;
+                check_wireguard(change.wireguard, &set)?;
                 self.output.show(&set, |set| {
                     let timeouts =
                         [Some(set.node_timeout_secs), Some(set.placement_grace_secs), set.pod_toleration_secs];
-                    let row = std::iter::once(set.id.clone()).chain(timeouts.map(cell)).collect();
+                    let wireguard = if set.wireguard { "on" } else { "off" };
+                    let row = std::iter::once(set.id.clone()).chain(timeouts.map(cell)).chain([wireguard.into()]).collect();
                     output::table(
-                        &["CLUSTER", "NODE TIMEOUT (s)", "PLACEMENT GRACE (s)", "POD TOLERATION (s)"],
+                        &["CLUSTER", "NODE TIMEOUT (s)", "PLACEMENT GRACE (s)", "POD TOLERATION (s)", "WIREGUARD"],
                         &[row],
                     );
                 })
@@ -227,6 +243,7 @@ impl Cluster {
 
     fn create(&self, new: &NewCluster) -> anyhow::Result<()> {
         let created: Verbatim<clusters::Cluster> = self.connection.request(&Method::POST, CLUSTERS, new)?;
+        check_wireguard(new.wireguard, &created)?;
         if let [Ok(pods), Ok(services)] = [&created.pod_cidr, &created.service_cidr].map(|it| Ipv4Block::parse(it)) {
             if pods.overlaps(services) {
                 output::note(&format!(
@@ -267,6 +284,18 @@ impl Cluster {
     fn id(&self, cluster: &str) -> anyhow::Result<String> {
         find::cluster(&self.connection.get(CLUSTERS)?, cluster)
     }
+}
+
+/// Fails if WireGuard was asked for and is off, as it is after a replica of an earlier release has ignored the field.
+fn check_wireguard(wanted: Option<bool>, cluster: &clusters::Cluster) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        wanted != Some(true) || cluster.wireguard,
+        "WireGuard is off in the cluster '{}', because the replica is of an earlier release: upgrade all replicas, and \
+         run quiltd cluster set {} --wireguard on",
+        cluster.name,
+        cluster.id,
+    );
+    Ok(())
 }
 
 /// Accepts only a token's ID, so that its secret cannot end up in a URL, which is logged.

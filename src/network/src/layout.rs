@@ -4,13 +4,14 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
 use ipnet::{IpAdd, Ipv4Net};
-use quilt_api_types::network::{ClusterNetwork, Protocol};
+use quilt_api_types::network::{ClusterNetwork, NodeRoute, Protocol};
 
 use crate::host::Missing;
 
 /// The name of the host's end of each Pod's veth pair begins with this prefix.
 pub(crate) const POD_LINK_PREFIX: &str = "veth";
 pub(crate) const VXLAN_LINK: &str = "quiltvx";
+pub(crate) const WIREGUARD_LINK: &str = "quiltwg";
 /// The link at which the outgoing packets of Pods queue for the bandwidth limit `Settings::egress_limit_mbit`.
 pub(crate) const EGRESS_LINK: &str = "quiltout";
 pub(crate) const VXLAN_PORT: u16 = 4789;
@@ -33,6 +34,7 @@ pub struct Settings {
     /// The bandwidth limit for traffic that Pods send. 0 means no limit.
     pub egress_limit_mbit: u32,
     pub force_vxlan: bool,
+    pub wireguard_port: u16,
     /// The MTU of the Pods' links, for a network path whose MTU is smaller than that of the node's link.
     pub mtu: Option<u32>,
     /// The file that replaces the host's `/etc/resolv.conf`.
@@ -54,12 +56,12 @@ impl Layout {
         let is_valid = name.len() <= 15
             && name.starts_with(|first: char| first.is_ascii_alphabetic())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        if !is_valid || name.starts_with(POD_LINK_PREFIX) || [VXLAN_LINK, EGRESS_LINK].contains(&name) {
+        if !is_valid || name.starts_with(POD_LINK_PREFIX) || [VXLAN_LINK, WIREGUARD_LINK, EGRESS_LINK].contains(&name) {
             return Err(Missing::new(
                 format!("the bridge cannot have the name {name:?}"),
                 format!(
                     "give --bridge-name a letter and up to 14 letters, digits, dashes, dots and underscores, \
-                     other than {VXLAN_LINK}, {EGRESS_LINK} and {POD_LINK_PREFIX}…"
+                     other than {VXLAN_LINK}, {WIREGUARD_LINK}, {EGRESS_LINK} and {POD_LINK_PREFIX}…"
                 ),
             ));
         }
@@ -76,6 +78,11 @@ impl Layout {
     /// The node's own address in the subnet of its Pods. The node's bridge has this address.
     pub(crate) fn bridge_address(&self) -> Ipv4Addr {
         nth_address(self.node.subnet, 1)
+    }
+
+    /// Returns the Pod subnet of another node, unless it lies outside the cluster's range or overlaps this node's.
+    pub(crate) fn subnet_of_peer(&self, node: &NodeRoute) -> Option<Ipv4Net> {
+        parse_cidr(&node.subnet).filter(|subnet| self.pod_cidr.contains(subnet) && !overlaps(*subnet, self.node.subnet))
     }
 
     /// The cluster IP and port at which Pods reach the API.
@@ -114,6 +121,10 @@ pub(crate) fn parse_cidr(cidr: &str) -> Option<Ipv4Net> {
     Some(cidr.trim().parse::<Ipv4Net>().ok()?.trunc())
 }
 
+pub(crate) fn overlaps(one: Ipv4Net, other: Ipv4Net) -> bool {
+    one.contains(&other) || other.contains(&one)
+}
+
 fn nth_address(range: Ipv4Net, n: u32) -> Ipv4Addr {
     range.network().saturating_add(n)
 }
@@ -131,6 +142,7 @@ impl Layout {
             dns_port: 1053,
             egress_limit_mbit: 0,
             force_vxlan: false,
+            wireguard_port: 51820,
             mtu: None,
             resolv_conf: None,
         };

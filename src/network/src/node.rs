@@ -12,7 +12,8 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quilt_api_types::network::ClusterNetwork;
+use ipnet::Ipv4Net;
+use quilt_api_types::network::{ClusterNetwork, NodeRoute, Peering, Protocol};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -21,10 +22,14 @@ use tracing::{info, warn};
 
 use crate::dns;
 use crate::health::HealthChecks;
+use crate::host::links::{Transport, Uplink};
+use crate::host::routes::NextHop;
 use crate::host::{self, FORWARDING, Missing, firewall, links, listeners, netfilter, routes};
 use crate::layout::{Layout, Settings};
+use crate::reachability::{self, Reachability};
 use crate::rules::Rules;
-use crate::stored::{HostPort, LocalPod, Stored};
+use crate::stored::{HostPort, KEY_FILE, LocalPod, Stored};
+use crate::wireguard::{self, PrivateKey, PublicKey, WireGuard};
 
 /// How often failed steps are retried, and the table and the routes are checked for changes by other programs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,10 +41,11 @@ const SEARCH_AGAIN_INTERVAL: Duration = Duration::from_secs(10);
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The file that lists the DNS servers of other nodes, which answer this node's Pods while this agent is down.
 const NAME_SERVERS_FILE: &str = "name-servers";
-/// The two steps whose failure makes all Pods of the node unreachable. Routes are not among them, because a route may
+/// The steps whose failure makes all Pods of the node unreachable. Routes are not among them, because a route may
 /// fail on account of another node.
 const CONNECT: &str = "connect pods";
 const WRITE_RULES: &str = "write the rules of the node";
+const SET_UP_WIREGUARD: &str = "set up WireGuard";
 
 type Reply = oneshot::Sender<Result<(), String>>;
 
@@ -60,6 +66,8 @@ pub struct Node {
     pub cluster: watch::Receiver<Arc<ClusterNetwork>>,
     /// The reason why Pods cannot be reached, with advice. `None` while they can.
     pub problem: watch::Receiver<Option<String>>,
+    public_key: PublicKey,
+    reachability: watch::Receiver<Reachability>,
     requests: mpsc::UnboundedSender<Request>,
 }
 
@@ -92,8 +100,9 @@ impl Node {
         host::set_sysctl(FORWARDING, "1").map_err(|error| {
             Missing::new(error, "run the agent as root, or switch forwarding on: sysctl -w net.ipv4.ip_forward=1")
         })?;
-        let mtu = links::create(&layout, &stored.directory).await?.pod_mtu;
-        if let Some(given) = layout.node.mtu.filter(|given| *given > mtu) {
+        let transport = Transport::of(&stored.cluster.borrow());
+        let mtu = links::create(&layout, &stored.directory, transport).await?.pod_mtu;
+        if let Some(given) = layout.node.mtu.filter(|given| *given > mtu && transport == Transport::Plain) {
             warn!("--mtu {given} leaves no room for the headers of VXLAN on the link of this node: Pods get {mtu}");
         }
 
@@ -109,10 +118,16 @@ impl Node {
         let listener = TcpListener::bind(at(0)).await.map_err(no_port)?;
         layout.gateway_port = listener.local_addr().map_err(no_port)?.port();
 
+        let key_file = stored.directory.join(KEY_FILE);
+        let key = PrivateKey::load_or_create(&key_file).map_err(|error| {
+            Missing::new(format!("cannot read {}: {error}", key_file.display()), "delete it, to get a new key")
+        })?;
+        let public_key = key.public();
+
         let (sender, requests) = mpsc::unbounded_channel();
         let layout = Arc::new(layout);
         let cluster = stored.cluster.subscribe();
-        let mut task = NetworkTask::new(Arc::clone(&layout), stored);
+        let mut task = NetworkTask::new(Arc::clone(&layout), stored, key);
         task.replicas = replicas.to_vec();
         task.has_overlap = overlap.is_err();
         task.log(CONNECT, &connected);
@@ -135,12 +150,26 @@ impl Node {
         task.apply().await;
         let (found, name_servers) = watch::channel(last);
         servers.spawn(dns::neighbours::follow(Arc::clone(&layout), cluster.clone(), found));
+        let (probed, reachability) = watch::channel(Reachability::default());
+        servers.spawn(reachability::follow(Arc::clone(&layout), cluster.clone(), probed));
+        let followed = reachability.clone();
         tokio::spawn(async move {
-            task.run(requests, name_servers).await;
+            task.run(requests, name_servers, followed).await;
             drop(servers);
             drop(lock);
         });
-        Ok((Self { layout, mtu, cluster, problem, requests: sender }, listener))
+        Ok((Self { layout, mtu, cluster, problem, public_key, reachability, requests: sender }, listener))
+    }
+
+    /// Returns what the other nodes need to contact this node, and which of them it cannot reach.
+    #[must_use]
+    pub fn peering(&self) -> Peering {
+        Peering {
+            public_key: self.public_key.to_base64(),
+            wireguard_port: self.layout.node.wireguard_port,
+            dns_port: self.layout.node.dns_port,
+            unreachable: self.reachability.borrow().unreachable.clone(),
+        }
     }
 
     /// Applies an update of the cluster's network from the control plane.
@@ -166,7 +195,11 @@ impl Node {
             ));
         }
 
-        if let Some(port) = host_ports.iter().find(|port| self.layout.is_reserved(port.protocol, port.host_port)) {
+        let wireguard = self.cluster.borrow().wireguard.then_some((Protocol::Udp, self.layout.node.wireguard_port));
+        let is_reserved = |port: &&HostPort| {
+            self.layout.is_reserved(port.protocol, port.host_port) || wireguard == Some((port.protocol, port.host_port))
+        };
+        if let Some(port) = host_ports.iter().find(is_reserved) {
             return Err(format!(
                 "hostPort {} is reserved for SSH, replicas and agents: choose another",
                 port.host_port
@@ -190,11 +223,21 @@ impl Node {
     }
 }
 
+/// Returns a node without its readiness, on which no route depends.
+fn ignore_readiness(node: Option<&NodeRoute>) -> Option<NodeRoute> {
+    let mut node = node?.clone();
+    if let Some(contact) = &mut node.contact {
+        contact.is_ready = false;
+    }
+    Some(node)
+}
+
 struct NetworkTask {
     layout: Arc<Layout>,
     stored: Stored,
     rules: Rules,
     health_checks: HealthChecks,
+    wireguard: WireGuard,
     /// The API addresses of the replicas that the agent knows.
     replicas: Vec<SocketAddrV4>,
     /// The ports at which a replica on this host listens.
@@ -215,7 +258,7 @@ struct NetworkTask {
 }
 
 impl NetworkTask {
-    fn new(layout: Arc<Layout>, stored: Stored) -> Self {
+    fn new(layout: Arc<Layout>, stored: Stored, key: PrivateKey) -> Self {
         let mut health_checks = HealthChecks::default();
         let cluster = Arc::clone(&stored.cluster.borrow());
         health_checks.update(cluster.services.keys(), &cluster);
@@ -224,6 +267,7 @@ impl NetworkTask {
             layout,
             stored,
             health_checks,
+            wireguard: WireGuard::new(key),
             replicas: Vec::new(),
             local_ports: BTreeSet::new(),
             table_handle: None,
@@ -240,6 +284,7 @@ impl NetworkTask {
         mut self,
         mut requests: mpsc::UnboundedReceiver<Request>,
         mut name_servers: watch::Receiver<Vec<SocketAddrV4>>,
+        reachability: watch::Receiver<Reachability>,
     ) {
         let mut checks = interval(CHECK_INTERVAL);
         let mut searched = Instant::now();
@@ -249,10 +294,14 @@ impl NetworkTask {
             tokio::select! {
                 request = requests.recv() => match request {
                     Some(request) => self.handle(request),
-                    None => return,
+                    None => return self.wireguard.close().await,
                 },
                 Ok(()) = name_servers.changed() => self.set_name_servers(name_servers.borrow().clone()),
-                _ = checks.tick() => self.find_losses(),
+                _ = checks.tick() => {
+                    self.find_losses();
+                    let result = self.wireguard.try_addresses(&reachability.borrow().silent);
+                    self.log("choose the addresses of peers for WireGuard", &result);
+                }
             }
 
             while let Ok(request) = requests.try_recv() {
@@ -290,11 +339,15 @@ impl NetworkTask {
     fn handle(&mut self, request: Request) {
         match request {
             Request::Update(update) => {
+                let had_wireguard = self.stored.cluster.borrow().wireguard;
                 let replaced = self.stored.update(update);
                 let cluster = self.stored.cluster.borrow();
                 self.rules.update(&replaced, &cluster, &self.stored.pods);
                 self.health_checks.update(replaced.services.keys(), &cluster);
-                if !replaced.nodes.is_empty() {
+                let has_moved = |(name, old): (&String, &Option<NodeRoute>)| {
+                    ignore_readiness(old.as_ref()) != ignore_readiness(cluster.nodes.get(name).and_then(Option::as_ref))
+                };
+                if had_wireguard != cluster.wireguard || replaced.nodes.iter().any(has_moved) {
                     self.routes = None;
                 }
             }
@@ -396,17 +449,35 @@ impl NetworkTask {
     }
 
     async fn apply_routes(&mut self) -> Result<(), String> {
-        let uplink =
-            links::create(&self.layout, &self.stored.directory).await.map_err(|missing| missing.to_string())?;
-        let peers = routes::peers(&self.layout, &self.stored.cluster.borrow());
+        let transport = Transport::of(&self.stored.cluster.borrow());
+        let created = links::create(&self.layout, &self.stored.directory, transport).await;
+        let uplink = created.map_err(|missing| missing.to_string())?;
+
+        let mut peers = routes::peers(&self.layout, &self.stored.cluster.borrow());
+        let encrypted = self.apply_wireguard(transport, &uplink).await;
+        self.log(SET_UP_WIREGUARD, &encrypted.as_ref().map(drop));
+        peers.extend(encrypted.iter().flatten().map(|subnet| (*subnet, NextHop::WireGuard)));
         routes::apply(&self.layout, &uplink, &peers).await?;
 
         host::set_sysctl(FORWARDING, "1")?;
         host::route_localnet(&self.stored.directory)?;
         host::keep_half_closed_connections();
 
-        self.routes = Some(routes::fingerprint());
+        self.routes = encrypted.is_ok().then(routes::fingerprint);
         Ok(())
+    }
+
+    /// Starts, updates or stops WireGuard. Returns the subnets that it leads to.
+    async fn apply_wireguard(&mut self, transport: Transport, uplink: &Uplink) -> Result<Vec<Ipv4Net>, String> {
+        if transport == Transport::Plain {
+            self.wireguard.close().await;
+            return Ok(Vec::new());
+        }
+
+        let peers = wireguard::list_peers(&self.layout, &self.stored.cluster.borrow(), self.wireguard.public_key());
+        let subnets = peers.values().flat_map(|peer| peer.subnets.clone()).collect();
+        self.wireguard.apply(&self.layout, uplink, peers).await?;
+        Ok(subnets)
     }
 
     async fn attach_pod(&mut self, address: Ipv4Addr) -> Result<(), String> {
@@ -423,7 +494,7 @@ impl NetworkTask {
     }
 
     /// Records the result of a step. A result is logged only if it differs from the step's previous one. An error of
-    /// `CONNECT` or `WRITE_RULES` is also published in `problem`.
+    /// `CONNECT`, `WRITE_RULES` or `SET_UP_WIREGUARD` is also published in `problem`.
     fn log(&mut self, step: &'static str, result: &Result<(), impl Display>) {
         match result.as_ref().map_err(ToString::to_string) {
             Ok(()) => {
@@ -440,6 +511,6 @@ impl NetworkTask {
         }
 
         let describe = |step| Some(format!("the agent cannot {step}: {}", self.errors.get(step)?));
-        self.problem.send_replace([CONNECT, WRITE_RULES].into_iter().find_map(describe));
+        self.problem.send_replace([CONNECT, WRITE_RULES, SET_UP_WIREGUARD].into_iter().find_map(describe));
     }
 }

@@ -4,6 +4,7 @@
 //! ```text
 //! cluster.jsonl   the node's ID, the cluster's network, and a line for each change since
 //! pods.json       the addresses and host ports of the node's Pods
+//! wireguard.key   the node's private key
 //! ```
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 
 const CLUSTER_FILE: &str = "cluster.jsonl";
 const PODS_FILE: &str = "pods.json";
+pub(crate) const KEY_FILE: &str = "wireguard.key";
 /// The cluster file is compacted once its appended changes are larger than both this and the rest of the file.
 const CHANGES_BYTES_MIN: usize = 256 * 1024;
 
@@ -79,7 +81,10 @@ impl Stored {
             }
             pods = serde_json::from_slice(&read(PODS_FILE)?).unwrap_or_default();
         } else {
-            durable::remove_optional(&directory.join(PODS_FILE))?;
+            // A host that joins again as a new node gets a new key, so that the key of a removed node stays useless.
+            for name in [PODS_FILE, KEY_FILE] {
+                durable::remove_optional(&directory.join(name))?;
+            }
         }
 
         let node_id = node_id.to_owned();
@@ -102,11 +107,14 @@ impl Stored {
         update.dns.take_if(|dns| current.dns.as_ref() == Some(dns));
         let has_same_ranges = (&update.pod_cidr, &update.service_cidr) == (&current.pod_cidr, &current.service_cidr);
         let has_same_zone = update.zone == current.zone;
+        let has_same_settings =
+            (update.wireguard, update.node_timeout_secs) == (current.wireguard, current.node_timeout_secs);
         drop(current);
 
         let mut replaced = ClusterNetwork::default();
         if has_same_ranges
             && has_same_zone
+            && has_same_settings
             && update.dns.is_none()
             && update.nodes.is_empty()
             && update.services.is_empty()
@@ -192,6 +200,8 @@ fn merge(cluster: &mut ClusterNetwork, delta: ClusterNetwork) -> ClusterNetwork 
         is_delta: true,
         pod_cidr: std::mem::replace(&mut cluster.pod_cidr, delta.pod_cidr),
         service_cidr: std::mem::replace(&mut cluster.service_cidr, delta.service_cidr),
+        wireguard: std::mem::replace(&mut cluster.wireguard, delta.wireguard),
+        node_timeout_secs: std::mem::replace(&mut cluster.node_timeout_secs, delta.node_timeout_secs),
         zone: std::mem::replace(&mut cluster.zone, delta.zone),
         dns: delta.dns.and_then(|dns| cluster.dns.replace(dns)),
         nodes: entries(&mut cluster.nodes, delta.nodes),

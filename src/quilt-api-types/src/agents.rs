@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::network::Peering;
 use crate::nodes::{Allocation, Gpu, Node, NodeState};
 use crate::workloads::{Placement, PlacementState, Workload};
 use crate::{Object, Strings};
@@ -247,6 +248,9 @@ pub struct Heartbeat {
     #[schemars(length(min = 1, max = 1_024))]
     pub network_problem: Option<String>,
     pub tunnel: Option<crate::tunnel::TunnelReport>,
+    /// The node's key for WireGuard, and the nodes that it cannot reach. A heartbeat with the state `ready` that lacks
+    /// this field removes both.
+    pub peering: Option<Peering>,
     #[serde(flatten)]
     pub report: NodeReport,
 }

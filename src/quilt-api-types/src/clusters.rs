@@ -31,7 +31,7 @@ pub struct Clusters {
 #[schemars(extend("examples" = [{
     "id": "5f5c6f0e-2f5b-4b61-8d39-a7d2d0f3a111", "tenant_id": "default", "name": "prod", "pod_cidr": "10.42.0.0/16",
     "node_cidr_prefix": 24, "node_timeout_secs": 40, "placement_grace_secs": 30, "pod_toleration_secs": 300,
-    "service_cidr": "10.96.0.0/12", "created_at": 1_767_866_400
+    "service_cidr": "10.96.0.0/12", "wireguard": false, "created_at": 1_767_866_400
 }]))]
 pub struct Cluster {
     pub id: String,
@@ -53,6 +53,8 @@ pub struct Cluster {
     // quiltd 0.2.0 does not send this field.
     #[schemars(with = "u32")]
     pub pod_toleration_secs: Option<u32>,
+    /// Whether traffic between the Pods of different nodes goes through WireGuard.
+    pub wireguard: bool,
     /// Unix seconds.
     pub created_at: u64,
     /// When the cluster is deleted, in Unix seconds. Absent unless it was created with `ttl_secs`.
@@ -117,15 +119,18 @@ pub struct NewCluster {
     /// default toleration when they are created, unless they have tolerations of their own.
     #[schemars(range(min = 0, max = 3600), extend("default" = POD_TOLERATION_SECS))]
     pub pod_toleration_secs: Option<i64>,
+    /// Whether traffic between the Pods of different nodes goes through WireGuard. Kubelets cannot join such a cluster.
+    #[schemars(extend("default" = false))]
+    pub wireguard: Option<bool>,
     /// Seconds until the cluster is deleted. By default it stays.
     #[schemars(range(min = 1, max = CLUSTER_TTL_SECS_MAX))]
     pub ttl_secs: Option<i64>,
 }
 
-/// How soon Pods leave a node that sends no heartbeats. An absent field keeps its value.
+/// The settings of a cluster that can be changed. An absent field keeps its value.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"node_timeout_secs": 20}]))]
-pub struct ClusterTimeouts {
+pub struct ClusterSettings {
     /// Seconds without a heartbeat after which a node is `not_ready`.
     #[schemars(range(min = 5, max = 3600))]
     pub node_timeout_secs: Option<i64>,
@@ -136,6 +141,9 @@ pub struct ClusterTimeouts {
     /// default toleration when they are created, unless they have tolerations of their own.
     #[schemars(range(min = 0, max = 3600))]
     pub pod_toleration_secs: Option<i64>,
+    /// Whether traffic between the Pods of different nodes goes through WireGuard. It cannot be switched on while the
+    /// cluster has a node without a key, such as a kubelet.
+    pub wireguard: Option<bool>,
 }
 
 /// What this server can do.

@@ -8,6 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::dns::DnsSettings;
 
+/// The UDP port at which a node receives WireGuard by default.
+pub const WIREGUARD_PORT: u16 = 51820;
+/// The most unreachable nodes that a heartbeat names.
+pub const UNREACHABLE_NAMES_MAX: usize = 10;
+
 /// The network of a cluster as one node sees it, or its changes since the response whose `ETag` the request has in
 /// `If-None-Match`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -20,6 +25,10 @@ pub struct ClusterNetwork {
     pub pod_cidr: String,
     /// The cluster IPs of all Services.
     pub service_cidr: String,
+    /// Whether traffic for the Pods of other nodes must go through WireGuard.
+    pub wireguard: bool,
+    /// Seconds without a heartbeat after which a node is no longer ready.
+    pub node_timeout_secs: u32,
     /// The label `topology.kubernetes.io/zone` of this node. Empty if it has none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub zone: String,
@@ -40,6 +49,48 @@ pub struct ClusterNetwork {
 pub struct NodeRoute {
     pub address: Ipv4Addr,
     pub subnet: String,
+    /// Absent unless the heartbeats of the node have `peering`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contact: Option<NodeContact>,
+}
+
+/// How other nodes connect to a node, and check that they reach it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct NodeContact {
+    /// The node's public key for WireGuard, in base64.
+    pub public_key: String,
+    /// The addresses to try for WireGuard, in order: the node's private address, its public address, and those from
+    /// which its heartbeats have come.
+    pub addresses: Vec<Ipv4Addr>,
+    pub wireguard_port: u16,
+    /// The port at which the node answers DNS queries, at the first address of its subnet.
+    pub dns_port: u16,
+    pub is_ready: bool,
+}
+
+/// What a node reports about its connections to the other nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Peering {
+    /// The node's public key for WireGuard: 32 bytes in base64. It is reported even while the cluster does not use it.
+    pub public_key: String,
+    /// The UDP port at which the node receives WireGuard.
+    #[schemars(range(min = 1, max = 65_535))]
+    pub wireguard_port: u16,
+    /// The port at which the node answers DNS queries, at the first address of its subnet. Other nodes send queries
+    /// there to check that they reach its Pods.
+    #[schemars(range(min = 1, max = 65_535))]
+    pub dns_port: u16,
+    /// Absent until the agent has checked all nodes. The Node then keeps what was reported before.
+    pub unreachable: Option<UnreachablePeers>,
+}
+
+/// The ready nodes whose Pods a node cannot reach. While there are any, its Node has the condition `PeersUnreachable`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct UnreachablePeers {
+    pub count: u32,
+    /// The names of the first 10.
+    pub names: Vec<String>,
 }
 
 /// A Service with its IPv4 endpoints.

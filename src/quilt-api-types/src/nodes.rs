@@ -5,6 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Number;
 
+use crate::network::UnreachablePeers;
 use crate::words::words;
 use crate::{Object, Strings};
 
@@ -63,6 +64,9 @@ pub struct Node {
     pub gpu_runtime: Option<Object>,
     /// The virtual machine runtime, as the agent has reported it.
     pub vmm_runtime: Option<Object>,
+    /// The other nodes whose Pods this node cannot reach. Absent if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreachable_peers: Option<UnreachablePeers>,
     /// Unix seconds, exact to 10 s.
     pub last_heartbeat_at: Option<u64>,
     /// Unix seconds.

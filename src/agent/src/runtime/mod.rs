@@ -48,6 +48,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, ok, pending, ready};
+use quilt_api_types::network::Peering;
 use quilt_api_types::agents::{NodeFeatures, NodeImage, RuntimeHandler};
 use quilt_streams::Streams;
 use serde::{Deserialize, Serialize};
@@ -134,6 +135,11 @@ pub(crate) trait Runtime: Debug + Send + Sync {
 
     /// Describes why pods cannot be reached and how to fix that. `None` if the network works.
     fn network_problem(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the node's key for WireGuard and its unreachable peers. `None` if pods have no network of their own.
+    fn peering(&self) -> Option<Peering> {
         None
     }
 

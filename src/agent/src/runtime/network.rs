@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use quilt_api_types::network::ClusterNetwork;
+use quilt_api_types::network::{ClusterNetwork, Peering};
 use quilt_network::{HostPort, Missing, Node, Settings, Stored};
 use reqwest::Url;
 use tokio::sync::watch;
@@ -73,6 +73,7 @@ impl Network {
             dns_port: options.containers.dns_port,
             egress_limit_mbit: options.containers.egress_limit_mbit,
             force_vxlan: options.containers.force_vxlan,
+            wireguard_port: options.containers.wireguard_port,
             mtu: options.containers.mtu.map(u32::from),
             resolv_conf: options.containers.resolv_conf.clone(),
         };
@@ -132,6 +133,10 @@ impl Network {
     /// Describes why pods cannot be reached, and how to fix that.
     pub(crate) fn problem(&self) -> Option<String> {
         self.node.problem.borrow().clone()
+    }
+
+    pub(crate) fn peering(&self) -> Peering {
+        self.node.peering()
     }
 
     /// Returns once the network policies and the host ports of a pod are in force. After an error, none of its

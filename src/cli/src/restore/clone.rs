@@ -123,6 +123,7 @@ impl Restore {
             node_timeout_secs: Some(source.node_timeout_secs.into()),
             placement_grace_secs: Some(source.placement_grace_secs.into()),
             pod_toleration_secs: source.pod_toleration_secs.map(i64::from),
+            wireguard: source.wireguard.then_some(true),
             ttl_secs: self.ttl.map(whole_seconds),
         }
     }

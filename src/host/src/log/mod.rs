@@ -27,6 +27,9 @@ use crate::exit::Failure;
 /// has already stopped. The reason for the stop is logged elsewhere.
 const NOISY_AT_SHUTDOWN: [&str; 2] = ["openraft::raft::raft_inner", "openraft::core::heartbeat::worker"];
 
+/// boringtun warns every 5 s about each node that does not answer. The agent reports such nodes in a condition.
+const NOISY: [&str; 1] = ["boringtun"];
+
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 /// The crates whose level can be set at run time.
 const PARTS: &str = "quiltd quilt_agent quilt_api quilt_cli quilt_controllers quilt_host quilt_kube_api quilt_native_api \
@@ -41,7 +44,7 @@ const EARLIER_NAMES: &[(&str, &str)] = &[
     ("quiltd", "quilt_server"),
 ];
 /// The third-party crates that log.
-const LIBRARIES: &str = "axum h2 hickory_proto hickory_server hyper_util netlink_proto object_store reqwest rustls \
+const LIBRARIES: &str = "axum boringtun h2 hickory_proto hickory_server hyper_util netlink_proto object_store reqwest rustls \
                          tokio_util tonic tower tungstenite";
 
 static LOG: OnceLock<Mutex<Log>> = OnceLock::new();
@@ -68,7 +71,7 @@ impl Levels {
     fn build_filter(&self, silent: &[&str]) -> EnvFilter {
         // If two directives name the same target, the later one wins.
         let all = format!("{},{}", self.configured, self.temporary.as_ref().map_or("", |(directives, _)| directives));
-        let silent = silent.iter().filter(|target| !all.contains(**target)).map(|target| format!("{target}=off"));
+        let silent = silent.iter().chain(&NOISY).filter(|target| !all.contains(**target)).map(|target| format!("{target}=off"));
         EnvFilter::new(silent.chain(all.split(',').flat_map(add_present_names)).collect::<Vec<_>>().join(","))
     }
 }

@@ -166,6 +166,7 @@ mod tests {
             pod_security_floor: quilt_api_types::tenants::PodSecurityLevel::Privileged,
             service_cidr: "10.96.0.0/12".into(),
             load_balancer_cidr: "203.0.113.0/24".into(),
+            wireguard: false,
             expiry: None,
             created_at: 0,
         };

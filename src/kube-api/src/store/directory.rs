@@ -49,6 +49,9 @@ pub struct Cluster {
     pub pod_security_floor: PodSecurityLevel,
     pub service_cidr: String,
     pub load_balancer_cidr: String,
+    /// Whether traffic between the Pods of different nodes goes through WireGuard.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wireguard: bool,
     /// The time of creation, in Unix seconds.
     pub created_at: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -110,6 +110,7 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
         pod_security_floor: PodSecurityLevel::Privileged,
         service_cidr: first.service_cidr.clone(),
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
+        wireguard: false,
         expiry: None,
         created_at,
     };

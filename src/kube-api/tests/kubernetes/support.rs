@@ -72,6 +72,7 @@ fn cluster(id: &str, tenant: &str) -> Cluster {
         pod_security_floor: quilt_api_types::tenants::PodSecurityLevel::Privileged,
         service_cidr: "10.96.0.0/12".into(),
         load_balancer_cidr: "203.0.113.0/24".into(),
+        wireguard: false,
         expiry: None,
         created_at: 0,
     }

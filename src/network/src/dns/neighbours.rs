@@ -19,7 +19,7 @@ const SERVERS_MAX: usize = 2;
 const NEW_CANDIDATES: usize = 4;
 const INTERVAL: Duration = Duration::from_secs(3);
 /// A query for the TXT record of `dns-version.cluster.local`, which a server answers without forwarding.
-const QUERY: &[u8] = b"qu\0\0\0\x01\0\0\0\0\0\0\x0bdns-version\x07cluster\x05local\0\0\x10\0\x01";
+pub(crate) const QUERY: &[u8] = b"qu\0\0\0\x01\0\0\0\0\0\0\x0bdns-version\x07cluster\x05local\0\0\x10\0\x01";
 
 /// Keeps the list `servers` filled with the DNS servers of other nodes that answer. Each node first probes the nodes
 /// whose names follow its own, which spreads the load.

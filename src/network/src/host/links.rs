@@ -1,4 +1,4 @@
-//! Creates and removes the network interfaces (*links*) of a node: a bridge, the VXLAN link to other nodes, and the
+//! Creates and removes the network interfaces (*links*) of a node: a bridge, the links for VXLAN and WireGuard to other nodes, and the
 //! link whose queue enforces the egress limit.
 //!
 //! The bridge has the node's own address in the Pod network. The *egress limit* caps the bandwidth of all traffic that
@@ -10,20 +10,47 @@ use std::path::Path;
 
 use futures::TryStreamExt;
 use ipnet::Ipv4Net;
+use quilt_api_types::network::ClusterNetwork;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVxlan};
+use rustix::io::Errno;
 
 use super::netlink::{Netlink, cannot};
 use super::{Missing, routes, run_tc, set_sysctl, sysctl};
-use crate::layout::{EGRESS_LINK, Layout, VXLAN_ID, VXLAN_LINK, VXLAN_PORT};
+use crate::layout::{EGRESS_LINK, Layout, VXLAN_ID, VXLAN_LINK, VXLAN_PORT, WIREGUARD_LINK};
 
 /// The link group by which an agent recognises its own links.
 const GROUP: u32 = 29_045;
 /// The size of the VXLAN headers. The MTU of Pods always leaves room for them, so that the route to a node can change
 /// between direct and VXLAN while the Pods run.
 const VXLAN_BYTES: u32 = 50;
+/// The room for the headers of WireGuard, as `wg-quick` leaves it. Over IPv4 they take only 60 bytes, so a path with
+/// PPPoE needs no fragments either.
+const WIREGUARD_BYTES: u32 = 80;
 const ETHERNET_MTU: u32 = 1500;
+
+/// How packets travel to the Pods of other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Transport {
+    /// Directly or by VXLAN.
+    Plain,
+    WireGuard,
+}
+
+impl Transport {
+    pub(crate) const fn of(cluster: &ClusterNetwork) -> Self {
+        if cluster.wireguard { Self::WireGuard } else { Self::Plain }
+    }
+}
+
+/// What the link for WireGuard is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WireGuardKind {
+    Kernel,
+    /// A TUN device, whose packets the agent encrypts.
+    Tun,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Link {
@@ -31,6 +58,7 @@ pub(super) struct Link {
     pub(super) name: String,
     alias: Option<String>,
     is_ours: bool,
+    is_kernel_wireguard: bool,
     mtu: u32,
     mac: Vec<u8>,
     /// The source address of a VXLAN link.
@@ -48,10 +76,15 @@ impl From<LinkMessage> for Link {
                 LinkAttribute::Group(group) => link.is_ours = group == GROUP,
                 LinkAttribute::Mtu(mtu) => link.mtu = mtu,
                 LinkAttribute::Address(mac) => link.mac = mac,
-                LinkAttribute::LinkInfo(infos) => link.local = infos.iter().find_map(find_local),
+                LinkAttribute::LinkInfo(infos) => {
+                    link.local = infos.iter().find_map(find_local);
+                    link.is_kernel_wireguard = infos.contains(&LinkInfo::Kind(InfoKind::Wireguard));
+                }
                 _ => {}
             }
         }
+        // A TUN device is created without a group.
+        link.is_ours |= link.name == WIREGUARD_LINK;
         link
     }
 }
@@ -120,8 +153,9 @@ pub(super) fn mac_address(subnet: Ipv4Net) -> [u8; 6] {
     [0x02, 0x71, a, b, c, d]
 }
 
-/// Creates the links that are missing, and replaces those whose settings have changed.
-pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, Missing> {
+/// Creates the links that are missing, and replaces those whose settings have changed. The link for WireGuard is only
+/// kept or removed: [`add_wireguard`] creates it.
+pub(crate) async fn create(layout: &Layout, directory: &Path, transport: Transport) -> Result<Uplink, Missing> {
     let failed = |error| {
         let cure = "run the agent as root, on a kernel with the modules bridge and vxlan, and for an egress limit ifb and \
                     sch_tbf (on Ubuntu some are in linux-modules-extra)";
@@ -139,6 +173,9 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
 
     let mut uplink = find_uplink(&links, node.address)?;
     uplink.pod_mtu = uplink.pod_mtu.min(node.mtu.unwrap_or(u32::MAX));
+    if transport == Transport::WireGuard {
+        uplink.pod_mtu = uplink.pod_mtu.saturating_sub(WIREGUARD_BYTES - VXLAN_BYTES);
+    }
 
     // Find the existing links that no longer match the settings.
     let own = Ipv4Net::from(layout.bridge_address());
@@ -146,6 +183,7 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
     let (kept, outdated): (Vec<_>, Vec<_>) = links.iter().filter(|link| link.is_ours).partition(|link| {
         let is_wanted = match link.name.as_str() {
             VXLAN_LINK => link.mac == mac && link.local == Some(node.address),
+            WIREGUARD_LINK => transport == Transport::WireGuard,
             EGRESS_LINK => node.egress_limit_mbit > 0,
             name => name == bridge,
         };
@@ -201,6 +239,33 @@ pub(crate) async fn create(layout: &Layout, directory: &Path) -> Result<Uplink, 
         }
     }
     Ok(uplink)
+}
+
+/// Returns the index and the kind of the link for WireGuard, if it exists.
+pub(crate) async fn find_wireguard() -> Result<Option<(u32, WireGuardKind)>, String> {
+    let found = list(&Netlink::open()?).await?.into_iter().find(|link| link.name == WIREGUARD_LINK);
+    Ok(found.map(|link| (link.index, if link.is_kernel_wireguard { WireGuardKind::Kernel } else { WireGuardKind::Tun })))
+}
+
+/// Creates the link for WireGuard in the kernel. If the kernel has no WireGuard, the caller has to create a TUN device.
+pub(crate) async fn add_wireguard() -> Result<WireGuardKind, String> {
+    let new = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(InfoKind::Wireguard).name(WIREGUARD_LINK);
+    let netlink = Netlink::open()?;
+    match netlink.link().add(new.link_group(GROUP).build()).execute().await {
+        Ok(()) => Ok(WireGuardKind::Kernel),
+        Err(rtnetlink::Error::NetlinkError(refusal)) if -refusal.raw_code() == Errno::OPNOTSUPP.raw_os_error() => {
+            Ok(WireGuardKind::Tun)
+        }
+        Err(error) => Err(cannot(format!("add {WIREGUARD_LINK}"))(error)),
+    }
+}
+
+/// Gives the link for WireGuard its MTU and its address, and sets it up. The kernel then binds the UDP port.
+pub(crate) async fn raise_wireguard(layout: &Layout, uplink: &Uplink) -> Result<(), String> {
+    let netlink = Netlink::open()?;
+    let settings = LinkUnspec::new_with_name(WIREGUARD_LINK).link_group(GROUP).mtu(uplink.pod_mtu).up().build();
+    netlink.link().set(settings).execute().await.map_err(cannot(format!("set {WIREGUARD_LINK} up")))?;
+    add_address(&netlink, WIREGUARD_LINK, layout.bridge_address().into()).await
 }
 
 fn find_uplink(links: &[Link], address: Ipv4Addr) -> Result<Uplink, Missing> {

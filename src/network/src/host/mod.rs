@@ -4,6 +4,7 @@
 pub(crate) mod firewall;
 pub(crate) mod links;
 pub(crate) mod listeners;
+pub(crate) mod messages;
 pub(crate) mod netfilter;
 mod netlink;
 pub(crate) mod routes;

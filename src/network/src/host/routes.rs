@@ -1,4 +1,4 @@
-//! Keeps the routes of a node: to the Pod subnets of the other nodes (its *peers*), directly or through VXLAN, and for
+//! Keeps the routes of a node: to the Pod subnets of the other nodes (its *peers*), directly, through VXLAN or through WireGuard, and for
 //! its own subnet and the cluster IPs.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use tracing::warn;
 use super::links::{self, Uplink, mac_address};
 use super::netlink::{Netlink, cannot};
 use super::{FORWARDING, Missing, sysctl};
-use crate::layout::{Layout, POD_LINK_PREFIX, VXLAN_LINK, parse_cidr};
+use crate::layout::{Layout, POD_LINK_PREFIX, VXLAN_LINK, WIREGUARD_LINK, overlaps};
 
 /// The routing protocol number by which an agent recognises its own routes. No routing daemon uses it.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(113);
@@ -72,23 +72,37 @@ fn read_route(message: RouteMessage, names: &BTreeMap<u32, String>) -> Option<Ro
     })
 }
 
-/// Returns the addresses of the other nodes, keyed by their Pod subnets.
-pub(crate) fn peers(layout: &Layout, cluster: &ClusterNetwork) -> BTreeMap<Ipv4Net, Ipv4Addr> {
-    let nodes = cluster.nodes.values().flatten().filter_map(|node| Some((parse_cidr(&node.subnet)?, node.address)));
-    let is_peer = |(subnet, address): &(Ipv4Net, Ipv4Addr)| {
-        let is_elsewhere = !(*address == layout.node.address || address.is_loopback() || address.is_unspecified());
-        is_elsewhere && layout.pod_cidr.contains(subnet) && !overlaps(*subnet, layout.node.subnet)
-    };
-    nodes.filter(is_peer).collect()
+/// Where the packets for the Pod subnet of a peer go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NextHop {
+    /// To the peer's address, unencrypted.
+    Node(Ipv4Addr),
+    WireGuard,
+    /// Nowhere. Without a route, the packets would leave by the default route.
+    Nowhere,
+}
+
+/// Returns the next hop for the Pod subnet of each other node. In a cluster with WireGuard that is `Nowhere`, until the
+/// caller has found the node's key.
+pub(crate) fn peers(layout: &Layout, cluster: &ClusterNetwork) -> BTreeMap<Ipv4Net, NextHop> {
+    let hops = cluster.nodes.values().flatten().filter_map(|node| {
+        let address = node.address;
+        let is_elsewhere = !(address == layout.node.address || address.is_loopback() || address.is_unspecified());
+        let hop = if cluster.wireguard { NextHop::Nowhere } else { is_elsewhere.then_some(NextHop::Node(address))? };
+        Some((layout.subnet_of_peer(node)?, hop))
+    });
+    hops.collect()
 }
 
 /// Changes the agent's routes to those that `peers` need. It continues after a change that fails, and returns the first
 /// error.
-pub(crate) async fn apply(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, Ipv4Addr>) -> Result<(), String> {
+pub(crate) async fn apply(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, NextHop>) -> Result<(), String> {
     let netlink = Netlink::open()?;
     let bridge = links::find_index(&netlink, &layout.node.bridge_name).await?;
     let vxlan = links::find_index(&netlink, VXLAN_LINK).await?;
     let own = layout.bridge_address();
+    let uses_wireguard = peers.values().any(|hop| *hop == NextHop::WireGuard);
+    let wireguard = if uses_wireguard { links::find_index(&netlink, WIREGUARD_LINK).await? } else { 0 };
 
     let mut result = Ok(());
     for change in plan(layout, uplink, peers, &list(&netlink).await?) {
@@ -102,6 +116,9 @@ pub(crate) async fn apply(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv
             Change::ViaTunnel(to, peer) => {
                 let route = route_to(to).gateway(to.network()).output_interface(vxlan).onlink().pref_source(own);
                 add_tunnel(&netlink, vxlan, to, peer).await.and(replace(route).await)
+            }
+            Change::ViaWireGuard(to) => {
+                replace(route_to(to).output_interface(wireguard).scope(RouteScope::Link).pref_source(own)).await
             }
             Change::DeleteRoute(to) => delete(&netlink, to).await,
             Change::DeleteTunnel(to) => {
@@ -125,6 +142,7 @@ enum Change {
     /// A direct route to a subnet, with the address of the node that has the subnet.
     ViaPeer(Ipv4Net, Ipv4Addr),
     ViaTunnel(Ipv4Net, Ipv4Addr),
+    ViaWireGuard(Ipv4Net),
     DeleteRoute(Ipv4Net),
     DeleteTunnel(Ipv4Net),
 }
@@ -135,15 +153,16 @@ impl Change {
         | Self::ToBridge(to)
         | Self::ViaPeer(to, _)
         | Self::ViaTunnel(to, _)
+        | Self::ViaWireGuard(to)
         | Self::DeleteRoute(to)
         | Self::DeleteTunnel(to)) = self;
         to
     }
 }
 
-fn plan(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, existing: &[Route]) -> Vec<Change> {
+fn plan(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, NextHop>, existing: &[Route]) -> Vec<Change> {
     let node = &layout.node;
-    let uses_vxlan = |address: &Ipv4Addr| node.force_vxlan || !uplink.network.contains(address);
+    let uses_vxlan = |hop: &NextHop| matches!(hop, NextHop::Node(address) if node.force_vxlan || !uplink.network.contains(address));
 
     // A program of the host needs a route to a cluster IP before the nftables rules see its packet. If the host has no
     // such route, the Service range is routed to the bridge. An existing route is not overridden, so addresses in the
@@ -156,10 +175,13 @@ fn plan(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, e
     if let Some(services) = services {
         changes.push(Change::ToBridge(services));
     }
-    for (subnet, address) in peers {
-        let change =
-            if uses_vxlan(address) { Change::ViaTunnel(*subnet, *address) } else { Change::ViaPeer(*subnet, *address) };
-        changes.push(change);
+    for (&subnet, hop) in peers {
+        changes.push(match *hop {
+            NextHop::Node(address) if uses_vxlan(hop) => Change::ViaTunnel(subnet, address),
+            NextHop::Node(address) => Change::ViaPeer(subnet, address),
+            NextHop::WireGuard => Change::ViaWireGuard(subnet),
+            NextHop::Nowhere => Change::Unreachable(subnet),
+        });
     }
 
     for Route { to, link, .. } in existing.iter().filter(|route| route.is_ours) {
@@ -211,7 +233,7 @@ pub(super) async fn remove(netlink: &Netlink) -> Result<(), String> {
 }
 
 /// Fails if a route of another program conflicts with the address ranges of the cluster.
-pub(crate) async fn check_overlaps(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ipv4Addr>) -> Result<(), Missing> {
+pub(crate) async fn check_overlaps(layout: &Layout, peers: &BTreeMap<Ipv4Net, NextHop>) -> Result<(), Missing> {
     let failed = |error| Missing::new(error, "allow the agent sockets of the family AF_NETLINK");
     find_overlap(layout, peers, &list(&Netlink::open().map_err(failed)?).await.map_err(failed)?)
 }
@@ -232,7 +254,7 @@ pub async fn list_routes_into(range: Ipv4Net) -> Vec<(String, bool)> {
     routes.map(|Route { to, link, has_gateway, .. }| (format!("{to} on {link}"), has_gateway && to != range)).collect()
 }
 
-fn find_overlap(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, routes: &[Route]) -> Result<(), Missing> {
+fn find_overlap(layout: &Layout, peers: &BTreeMap<Ipv4Net, NextHop>, routes: &[Route]) -> Result<(), Missing> {
     for Route { to, link, .. } in routes.iter().filter(|route| !route.is_ours) {
         let to = *to;
         if peers.contains_key(&to) || (link.starts_with(POD_LINK_PREFIX) && to.prefix_len() == 32) {
@@ -251,10 +273,6 @@ fn find_overlap(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, routes: &[
     }
 
     Ok(())
-}
-
-fn overlaps(one: Ipv4Net, other: Ipv4Net) -> bool {
-    one.contains(&other) || other.contains(&one)
 }
 
 /// Returns the text of the kernel's routing table. `procfs` is not used: it refuses the whole table if one route has a
@@ -287,6 +305,7 @@ pub(crate) fn pod_links() -> BTreeMap<Ipv4Addr, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::layout::parse_cidr;
 
     fn cidr(text: &str) -> Ipv4Net {
         parse_cidr(text).expect("a range")
@@ -300,7 +319,7 @@ mod tests {
     fn peers_on_the_link_get_a_route_and_others_a_tunnel() {
         let mut layout = Layout::example();
         let uplink = Uplink { name: "eth0".to_owned(), network: cidr("10.0.0.0/24"), pod_mtu: 1450 };
-        let peers = [(cidr("10.42.1.0/24"), [10, 0, 0, 2].into()), (cidr("10.42.2.0/24"), [10, 0, 1, 2].into())].into();
+        let peers = [(cidr("10.42.1.0/24"), NextHop::Node([10, 0, 0, 2].into())), (cidr("10.42.2.0/24"), NextHop::Node([10, 0, 1, 2].into()))].into();
         let existing = [route("10.42.3.0/24", VXLAN_LINK, true), route("10.42.4.0/24", "eth0", false)];
         let expected = [
             Change::ViaPeer(cidr("10.42.1.0/24"), [10, 0, 0, 2].into()),
@@ -334,7 +353,7 @@ mod tests {
 
     #[test]
     fn routes_into_the_range_of_pods_are_refused() {
-        let peers = [(cidr("10.42.1.0/24"), [10, 0, 0, 2].into())].into();
+        let peers = [(cidr("10.42.1.0/24"), NextHop::Node([10, 0, 0, 2].into()))].into();
         for (dst, dev, is_ours, is_refused) in [
             ("10.42.7.0/24", "docker0", false, true),
             ("10.42.0.0/16", "wg0", false, true),

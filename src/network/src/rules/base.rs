@@ -17,7 +17,7 @@ pub(super) const BY_PORT: &str = "meta l4proto . th dport";
 /// `nft` accepts a port in a rule only after this match.
 pub(super) const HAS_PORTS: &str = "meta l4proto { tcp, udp, sctp }";
 
-const SETS: [(&str, &str); 16] = [
+const SETS: [(&str, &str); 17] = [
     ("cluster_ips", "type ipv4_addr"),
     ("services", "type ipv4_addr . inet_proto . inet_service : verdict"),
     ("ports", "type inet_proto . inet_service : verdict"),
@@ -32,6 +32,8 @@ const SETS: [(&str, &str); 16] = [
     ("ingress", "type ipv4_addr : verdict"),
     ("egress", "type ipv4_addr : verdict"),
     ("peers", "type ipv4_addr"),
+    // The port of WireGuard, while the cluster uses it.
+    ("wireguard_ports", "type inet_service"),
     ("replicas", "type ipv4_addr . inet_service"),
     // The elements of `serving` and `running` expire unless the agent keeps refreshing them. Once `serving` is empty,
     // new DNS and API connections go to the fallback servers in `standby`. Once `running` is empty, the open
@@ -45,6 +47,12 @@ const SETS: [(&str, &str); 16] = [
 macro_rules! rules {
     ($($rule:literal),* $(,)?) => { vec![$(format!($rule)),*] };
 }
+pub(super) use rules;
+
+/// Returns a chain that the kernel calls at a hook.
+pub(super) fn hooked_chain(name: &str, kind: &str, hook: &str, priority: i32, rules: Vec<String>) -> Object {
+    Object::Chain { name: name.to_owned(), hook: format!("type {kind} hook {hook} priority {priority}"), rules }
+}
 
 pub(super) fn objects(layout: &Layout) -> Vec<Object> {
     let Layout { node, pod_cidr, service_cidr, gateway_port } = layout;
@@ -57,11 +65,6 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
     let api_address = *layout.api_address().ip();
     let reserved_ports = any_of(layout.reserved_ports());
     let vxlan = format!("udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID}");
-    let base = |name: &str, kind: &str, hook: &str, priority: i32, rules| Object::Chain {
-        name: name.to_owned(),
-        hook: format!("type {kind} hook {hook} priority {priority}"),
-        rules,
-    };
 
     let sources = rules![
         "iifname \"lo\" accept",
@@ -77,6 +80,7 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         "ip daddr . tcp dport @replicas accept",
         "tcp dport {reserved_ports} fib daddr type local accept",
         "udp dport {VXLAN_PORT} fib daddr type local accept",
+        "udp dport @wireguard_ports fib daddr type local accept",
         "ip daddr {bridge_address} th dport {dns_port} accept",
     ];
 
@@ -167,15 +171,15 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
     ];
 
     let chains = [
-        base("sources", "filter", "prerouting", -300, sources),
-        base(MAIN_CHAIN, "nat", "prerouting", -100, prerouting),
-        base("output", "nat", "output", -100, output),
-        base("postrouting", "nat", "postrouting", 100, postrouting),
-        base("forward", "filter", "forward", 0, forward),
-        base("input", "filter", "input", 0, input),
-        base("dns_errors", "filter", "output", 0, errors),
-        base("alive", "filter", "output", 1, alive),
-        base("own_clients", "filter", "output", 2, rules!["ip daddr @cluster_ips jump untranslated"]),
+        hooked_chain("sources", "filter", "prerouting", -300, sources),
+        hooked_chain(MAIN_CHAIN, "nat", "prerouting", -100, prerouting),
+        hooked_chain("output", "nat", "output", -100, output),
+        hooked_chain("postrouting", "nat", "postrouting", 100, postrouting),
+        hooked_chain("forward", "filter", "forward", 0, forward),
+        hooked_chain("input", "filter", "input", 0, input),
+        hooked_chain("dns_errors", "filter", "output", 0, errors),
+        hooked_chain("alive", "filter", "output", 1, alive),
+        hooked_chain("own_clients", "filter", "output", 2, rules!["ip daddr @cluster_ips jump untranslated"]),
         Object::chain("untranslated", untranslated),
         Object::chain("reserved", reserved),
         Object::chain("translated", translated),

@@ -19,6 +19,7 @@ mod standby;
 mod table;
 #[cfg(test)]
 mod tests;
+mod wireguard;
 
 pub(crate) use base::MAIN_CHAIN;
 pub(crate) use services::CLIENTS_PREFIX;
@@ -48,6 +49,8 @@ pub(crate) struct Rules {
     /// The claims and the table objects of each Pod, keyed by its uid.
     pods: BTreeMap<String, (Vec<Claim>, Vec<Object>)>,
     peers: Vec<Object>,
+    /// Whether the table has the objects for WireGuard.
+    has_wireguard: bool,
     /// How many claims each cluster IP in the range of Services has.
     cluster_ips: BTreeMap<Ipv4Addr, isize>,
     replicas: Vec<Object>,
@@ -71,6 +74,7 @@ impl Rules {
             claims: BTreeMap::new(),
             pods: BTreeMap::new(),
             peers: Vec::new(),
+            has_wireguard: false,
             cluster_ips: BTreeMap::new(),
             replicas: Vec::new(),
             name_servers: Vec::new(),
@@ -93,6 +97,10 @@ impl Rules {
 
         self.table.replace(Vec::new(), self.replicas.clone());
         self.set_peers(cluster);
+        self.has_wireguard = cluster.wireguard;
+        if cluster.wireguard {
+            self.table.replace(Vec::new(), wireguard::objects(&self.layout));
+        }
         for (name, service) in &cluster.services {
             let claims =
                 service.iter().flat_map(|service| services::claims_of_service(service, &self.layout, &self.zone));
@@ -107,7 +115,7 @@ impl Rules {
     /// Updates the rules after a change of the cluster. `replaced` has the previous values of the entries that have
     /// changed.
     pub(crate) fn update(&mut self, replaced: &ClusterNetwork, cluster: &ClusterNetwork, pods: &LocalPods) {
-        if self.zone != cluster.zone {
+        if self.zone != cluster.zone || self.has_wireguard != cluster.wireguard {
             return self.rebuild(cluster, pods);
         }
 

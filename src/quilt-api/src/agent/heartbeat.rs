@@ -12,6 +12,7 @@ use quilt_kube_api::access::authn::token::CA_HEADER;
 use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::NODES;
 use quilt_kube_api::store::commit::WritePlan;
+use quilt_kube_api::store::directory::Cluster;
 use quilt_kube_api::store::leader::request_leader;
 use quilt_kube_api::write::admission::Part;
 use quilt_proto::leader_service::{EventsRequest, NodeName, PodEvent};
@@ -22,10 +23,12 @@ use serde_json::{Map, Value};
 
 use super::AgentState;
 use super::heartbeat_batcher::{Beat, Outcome};
+use super::peering::{self, NO_KEY, Origin, PEERS_UNREACHABLE, PeeringReport};
 use crate::openapi::route::Route;
 use crate::request::call::Call;
 use crate::request::fields;
 use crate::request::objects::ObjectTarget;
+use crate::request::peering::lacks_key;
 use crate::resources::node_report::labels::{Reach, refuse_label};
 use crate::resources::node_report::{
     NodeReport, apply_network_problem, apply_state, hosts, note_heartbeat, parse_state, resources, usage,
@@ -43,7 +46,7 @@ pub(crate) async fn repeats(
     body: &Map<String, Value>,
 ) -> Result<bool, Problem> {
     let Route::Agent { cluster, node, .. } = *route else { return Ok(false) };
-    let Some(last) = agents.unchanged.find(call.headers, cluster, node, body) else { return Ok(false) };
+    let Some(last) = agents.unchanged.find(call.headers, cluster, node, Origin::of(call), body) else { return Ok(false) };
     let Ok(measured) = usage::read_metrics(body) else { return Ok(false) };
 
     let outcome = agents.heartbeats.send(call.replica(), Beat::Unchanged(last), measured, call.remaining()).await?;
@@ -74,7 +77,7 @@ pub(crate) async fn heartbeat(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     let name = call.check(|view| call.agent(view, cluster, node).map(|agent| agent.node.name().to_owned())).await?;
-    let (Heartbeat { state, host, network_problem, tunnel, report }, faults) = fields::read_with_faults(body)?;
+    let (Heartbeat { state, host, network_problem, tunnel, peering, report }, faults) = fields::read_with_faults(body)?;
     let report = NodeReport::read(report, faults)?;
     let state = parse_state(&state)?;
     report.check()?;
@@ -83,6 +86,9 @@ pub(crate) async fn heartbeat(
     }
     if let Some(problem) = tunnel.as_ref().and_then(|tunnel| tunnel.problem.as_ref()) {
         fields::check_length("tunnel.problem", problem, PROBLEM_CHARACTERS_MAX)?;
+    }
+    if let Some(peering) = &peering {
+        peering::check(peering)?;
     }
 
     let alive = |name| Beat::Confirmed(NodeName { cluster: cluster.to_owned(), node: name });
@@ -96,7 +102,8 @@ pub(crate) async fn heartbeat(
 
     let now = call.attempts.now().rfc3339();
     let ca = read_ca_digest(call.headers);
-    let change = |node: &mut Value| {
+    let origin = Origin::of(call);
+    let change = |cluster: &Cluster, node: &mut Value| {
         let before = node.clone();
         if let Some(host) = &host {
             hosts::claim_node(node, host)?;
@@ -105,12 +112,16 @@ pub(crate) async fn heartbeat(
             }
         }
 
-        apply_network_problem(network_problem.as_deref(), node, &now);
         super::tunnel::apply_annotation(tunnel.as_ref(), node);
         if call.replica().is_active(Feature::WrittenConditions) {
             super::tunnel::apply_condition(tunnel.as_ref(), node, &now);
         }
         report.apply(node, Reach::Own, &now);
+        if let Some(origin) = origin {
+            PeeringReport { peering: peering.as_ref(), state, origin }.apply(cluster, node, &now);
+        }
+        let no_key = (cluster.wireguard && lacks_key(node)).then_some(NO_KEY);
+        apply_network_problem(no_key.or(network_problem.as_deref()), node, &now);
         resources::copy_extended(node);
         if let Some(ca) = ca {
             field::set(node, &["metadata", "annotations", well_known::CA_SHA256], ca);
@@ -133,12 +144,13 @@ pub(crate) async fn heartbeat(
         let agent = call.agent(view, cluster, node)?;
         let name = agent.node.name().to_owned();
         let mut changed = agent.node.value.clone();
+        let change = |node: &mut Value| change(&agent.entry.cluster, node);
         change(&mut changed)?;
 
         let refused = report.restricted_label(&agent.node.value);
         if changed == agent.node.value {
             if refused.is_none() {
-                agents.unchanged.remember(call.headers, view, &agent, body)?;
+                agents.unchanged.remember(call.headers, view, &agent, origin, body)?;
             }
             return Ok(WritePlan::Unchanged((name, refused, Vec::new())));
         }
@@ -205,10 +217,15 @@ fn list_warnings(before: &Value, after: &Value) -> Vec<PodEvent> {
     if read_refused_hosts(after).is_some() && read_refused_hosts(after) != read_refused_hosts(before) {
         warnings.push(build_warning(after, DUPLICATE_NODE, COPIED));
     }
-    if let Some(problem) = read_network_problem(after)
-        && Some(problem) != read_network_problem(before)
+    if let Some(problem) = read_message(after, NETWORK_UNAVAILABLE)
+        && Some(problem) != read_message(before, NETWORK_UNAVAILABLE)
     {
         warnings.push(build_warning(after, NETWORK_UNAVAILABLE, problem));
+    }
+    if let Some(message) = read_message(after, PEERS_UNREACHABLE)
+        && read_message(before, PEERS_UNREACHABLE).is_none()
+    {
+        warnings.push(build_warning(after, PEERS_UNREACHABLE, message));
     }
 
     warnings
@@ -218,8 +235,9 @@ fn read_refused_hosts(node: &Value) -> Option<&str> {
     field::text(node, &["metadata", "annotations", well_known::REFUSED_HOSTS])
 }
 
-fn read_network_problem(node: &Value) -> Option<&str> {
-    let broken = condition::get(node, NETWORK_UNAVAILABLE).filter(|known| known["status"] == "True")?;
+/// Returns the message of a condition if that is true.
+fn read_message<'a>(node: &'a Value, kind: &str) -> Option<&'a str> {
+    let broken = condition::get(node, kind).filter(|known| known["status"] == "True")?;
     broken["message"].as_str()
 }
 

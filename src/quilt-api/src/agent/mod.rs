@@ -10,7 +10,7 @@
 //! | get Pods, each object once | `objects` | `listing`, `changes` |
 //! | get Pods, as one document | `placements` | `assignments`, `materials`, `known_lists`, `changes` |
 //! | run Pods | `report`, `events`, `tokens`, `access_reviews` | |
-//! | network | `network`, `peers`, `tunnel` | |
+//! | network | `network`, `peers`, `tunnel` | `peering` |
 //! | volumes | `volumes`, `orphans`, `claims`, `csi`, `csi_node` | |
 
 pub(crate) mod access_reviews;
@@ -31,6 +31,7 @@ pub(crate) mod network;
 mod node_cache;
 pub(crate) mod objects;
 pub(crate) mod orphans;
+mod peering;
 pub(crate) mod peers;
 pub(crate) mod placements;
 pub(crate) mod register;

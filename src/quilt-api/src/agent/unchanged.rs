@@ -1,8 +1,8 @@
 //! [`UnchangedHeartbeats`]: recognises heartbeats that change nothing, without parsing any object.
 //!
-//! What a heartbeat changes depends on its body, on two of its headers, and on three stored records: that of the
+//! What a heartbeat changes depends on its body, on two of its headers, on its origin, and on three stored records: that of the
 //! cluster, that of the *node token* (the credential of the node's agent), and the Node. Suppose that an earlier
-//! heartbeat with the same body and headers has changed nothing, and the records still have the same revisions. Then
+//! heartbeat with the same body, headers and origin has changed nothing, and the records still have the same revisions. Then
 //! the new heartbeat changes nothing either, and its token is still valid.
 
 use std::collections::hash_map::RandomState;
@@ -19,6 +19,7 @@ use quilt_raft::{ReadError, View};
 use serde_json::{Map, Value};
 
 use crate::agent::node_cache::NodeCache;
+use crate::agent::peering::Origin;
 use crate::request::call::Agent;
 use crate::resources::node_report::usage::METRICS;
 
@@ -29,7 +30,7 @@ pub(crate) struct Unchanged {
     /// The name of the Node object.
     pub(crate) node: String,
     node_id: String,
-    /// A hash of the heartbeat's body and of the two headers.
+    /// A hash of the heartbeat's body, the two headers and the origin.
     body: u64,
     /// The three records that the heartbeat depends on, with the revisions at which they were read.
     records: [(Key, Revision); 3],
@@ -69,10 +70,11 @@ impl UnchangedHeartbeats {
         headers: &HeaderMap,
         cluster: &str,
         node_id: &str,
+        origin: Option<Origin>,
         body: &Map<String, Value>,
     ) -> Option<Arc<Unchanged>> {
         let known = self.find_by_token(headers, cluster, node_id)?;
-        (known.body == self.hash(headers, body)?).then_some(known)
+        (known.body == self.hash(headers, origin, body)?).then_some(known)
     }
 
     fn find_by_token(&self, headers: &HeaderMap, cluster: &str, node_id: &str) -> Option<Arc<Unchanged>> {
@@ -87,10 +89,11 @@ impl UnchangedHeartbeats {
         headers: &HeaderMap,
         view: &View,
         agent: &Agent,
+        origin: Option<Origin>,
         body: &Map<String, Value>,
     ) -> Result<(), ReadError> {
         let cluster = agent.entry.cluster.id.as_str();
-        let Some((digest, body)) = token::presented(headers, NODE_TOKEN_HEADER).zip(self.hash(headers, body)) else {
+        let Some((digest, body)) = token::presented(headers, NODE_TOKEN_HEADER).zip(self.hash(headers, origin, body)) else {
             return Ok(());
         };
         let Some(token) = internal(cluster, "nodetokens", digest.as_str()) else { return Ok(()) };
@@ -116,8 +119,9 @@ impl UnchangedHeartbeats {
     ///
     /// The hash is randomly keyed, so nodes cannot predict collisions. A collision would only make the replica ignore a
     /// change that the same node has reported.
-    fn hash(&self, headers: &HeaderMap, body: &Map<String, Value>) -> Option<u64> {
+    fn hash(&self, headers: &HeaderMap, origin: Option<Origin>, body: &Map<String, Value>) -> Option<u64> {
         let mut hasher = self.hasher.build_hasher();
+        origin.hash(&mut hasher);
         headers.get(CA_HEADER).map(HeaderValue::as_bytes).hash(&mut hasher);
         headers.get(quilt_api_types::restart::HEADER).map(HeaderValue::as_bytes).hash(&mut hasher);
 
@@ -146,7 +150,7 @@ mod tests {
     #[test]
     fn heartbeats_are_compared_without_their_usage() {
         let heartbeats = UnchangedHeartbeats::default();
-        let hash = |body: Value| heartbeats.hash(&HeaderMap::new(), body.as_object().expect("an object"));
+        let hash = |body: Value| heartbeats.hash(&HeaderMap::new(), None, body.as_object().expect("an object"));
 
         let ready = hash(json!({"state": "ready"}));
         assert!(ready.is_some());

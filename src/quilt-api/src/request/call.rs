@@ -9,6 +9,7 @@
 //! agent registers its node with a *join token*, and then uses its *node token*. A client may send an *idempotency
 //! key*, so that a repetition of its request gets the first reply and is not executed again.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +41,7 @@ use crate::response::reply::Reply;
 pub(crate) struct Call<'a> {
     pub(crate) api: &'a Arc<Api>,
     pub(crate) headers: &'a HeaderMap,
+    pub(crate) client_address: Option<IpAddr>,
     /// The credentials for routes of tenants.
     pub(crate) tenant_keys: &'a PresentedKeys,
     /// The time at which the request fails if it is still waiting for a leader.
@@ -59,6 +61,7 @@ pub(crate) struct Call<'a> {
 pub(crate) struct OwnedCall {
     api: Arc<Api>,
     headers: HeaderMap,
+    client_address: Option<IpAddr>,
     tenant_keys: PresentedKeys,
     deadline: Instant,
     stale: bool,
@@ -77,6 +80,7 @@ impl OwnedCall {
         Call {
             api: &self.api,
             headers: &self.headers,
+            client_address: self.client_address,
             tenant_keys: &self.tenant_keys,
             deadline: self.deadline,
             stale: self.stale,
@@ -99,6 +103,7 @@ impl Call<'_> {
         OwnedCall {
             api: Arc::clone(self.api),
             headers: self.headers.clone(),
+            client_address: self.client_address,
             tenant_keys: self.tenant_keys.clone(),
             deadline: self.deadline,
             stale: self.stale,

@@ -11,9 +11,11 @@ mod dispatch;
 mod limits;
 mod sender;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use axum::extract::ConnectInfo;
 use axum::Router;
 use axum::body::Body;
 use http::header::DATE;
@@ -177,6 +179,7 @@ impl Quilt {
         let mut call = Call {
             api: &self.api,
             headers: &parts.headers,
+            client_address: parts.extensions.get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(client)| client.ip()),
             tenant_keys: &tenant_keys,
             deadline: Instant::now() + self.api.options.deadline,
             stale: false,

@@ -1,20 +1,20 @@
 //! `/api/clusters` and `/api/clusters/{c}`: creates, lists and shows the clusters of a tenant, and lets an operator
-//! change their timeouts. A cluster exists once it has a record in the *directory*, the list of all clusters.
+//! change their settings. A cluster exists once it has a record in the *directory*, the list of all clusters.
 
-use quilt_api_types::clusters::{self, CLUSTER_TTL_SECS_MAX, ClusterTimeouts, Clusters, NewCluster};
+use quilt_api_types::clusters::{self, CLUSTER_TTL_SECS_MAX, ClusterSettings, Clusters, NewCluster};
 use quilt_api_types::tenants::PodSecurityLevel;
 use quilt_kube_api::access::authn::secret::fresh_id;
-use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::http::problem::{Code, Problem};
 use quilt_kube_api::store::cidr::Ipv4Block;
 use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::directory::{
     self, Cluster, Expiry, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS,
     POD_TOLERATION_SECS,
 };
-use quilt_kube_api::store::{put_record, record, tenant_range};
+use quilt_kube_api::store::{NODES, put_record, record, tenant_range};
 use quilt_kube_api::write::bootstrap;
 use quilt_proto::Compare;
-use quilt_raft::View;
+use quilt_raft::{Feature, View};
 use serde_json::{Map, Value, json};
 
 use super::admin::policies;
@@ -23,6 +23,7 @@ use super::service_ranges;
 use crate::request::call::Call;
 use crate::request::fields::{self, check_length, in_range};
 use crate::request::lookup::list_clusters;
+use crate::request::peering;
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
 
@@ -39,6 +40,7 @@ pub(crate) fn render(cluster: &Cluster) -> clusters::Cluster {
         node_timeout_secs: cluster.node_timeout_secs,
         placement_grace_secs: cluster.placement_grace_secs,
         pod_toleration_secs: Some(cluster.toleration_secs()),
+        wireguard: cluster.wireguard,
         created_at: cluster.created_at,
         expires_at: cluster.expiry.map(|expiry| expiry.unix_secs),
     }
@@ -67,19 +69,47 @@ fn compute_expiry(call: &Call<'_>, ttl_secs: Option<i64>) -> Result<Option<Expir
 }
 
 /// Validates the values and sets them in `cluster`.
-fn apply_timeouts(timeouts: &ClusterTimeouts, cluster: &mut Cluster) -> Result<(), Problem> {
-    if let Some(timeout) = timeouts.node_timeout_secs {
+fn apply_settings(settings: &ClusterSettings, cluster: &mut Cluster) -> Result<(), Problem> {
+    if let Some(timeout) = settings.node_timeout_secs {
         let timeout = in_range("node_timeout_secs", timeout, 5, 3600)?;
         cluster.node_timeout_secs = u32::try_from(timeout).unwrap_or(NODE_TIMEOUT_SECS);
     }
-    if let Some(grace) = timeouts.placement_grace_secs {
+    if let Some(grace) = settings.placement_grace_secs {
         let grace = in_range("placement_grace_secs", grace, 0, 3600)?;
         cluster.placement_grace_secs = u32::try_from(grace).unwrap_or(PLACEMENT_GRACE_SECS);
     }
-    if let Some(toleration) = timeouts.pod_toleration_secs {
+    if let Some(toleration) = settings.pod_toleration_secs {
         cluster.pod_toleration_secs = u32::try_from(in_range("pod_toleration_secs", toleration, 0, 3600)?).ok();
     }
+    cluster.wireguard = settings.wireguard.unwrap_or(cluster.wireguard);
     Ok(())
+}
+
+async fn require_features(call: &Call<'_>, settings: &ClusterSettings) -> Result<(), Problem> {
+    if settings.wireguard == Some(true) {
+        policies::require_feature(call, Feature::WireGuard, "WireGuard").await?;
+    }
+    Ok(())
+}
+
+/// Fails if WireGuard would cut a node of the cluster off from the others.
+fn check_keys(view: &View, cluster: &str) -> Result<(), Problem> {
+    const NAMES_MAX: usize = 10;
+
+    let mut keyless = Vec::new();
+    NODES.each(view, cluster, |node| {
+        if !node.is_terminating() && peering::lacks_key(&node.value) {
+            keyless.push(node.name().to_owned());
+        }
+    })?;
+    if keyless.is_empty() {
+        return Ok(());
+    }
+
+    let count = keyless.len();
+    keyless.truncate(NAMES_MAX);
+    let message = format!("nodes have no key for WireGuard ({count}): {}", keyless.join(", "));
+    Err(refuse::with(Code::Conflict, message).hint("upgrade and start their agents, or delete these nodes; kubelets have no keys"))
 }
 
 fn parse_pod_cidr(text: &str) -> Result<Ipv4Block, Problem> {
@@ -106,10 +136,12 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
         node_timeout_secs,
         placement_grace_secs,
         pod_toleration_secs,
+        wireguard,
         ttl_secs,
     } = fields::read(body)?;
 
-    let timeouts = ClusterTimeouts { node_timeout_secs, placement_grace_secs, pod_toleration_secs };
+    let settings = ClusterSettings { node_timeout_secs, placement_grace_secs, pod_toleration_secs, wireguard };
+    require_features(call, &settings).await?;
     check_length("name", &name, 128)?;
     let block = parse_pod_cidr(&cidr)?;
     let prefix = in_range("node_cidr_prefix", prefix.unwrap_or_else(|| i64::from(NODE_CIDR_PREFIX)), 16, 30)?;
@@ -132,10 +164,11 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
         pod_security_floor: PodSecurityLevel::Privileged,
         service_cidr: service_ranges::choose_range(call, service_cidr.as_deref(), block).await?,
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
+        wireguard: false,
         created_at: call.replica().wall_ms() / 1000,
         expiry: compute_expiry(call, ttl_secs)?,
     };
-    apply_timeouts(&timeouts, &mut cluster)?;
+    apply_settings(&settings, &mut cluster)?;
 
     // Refuse a name that is in use before anything is created.
     call.check(|view| {
@@ -192,10 +225,11 @@ pub(crate) fn name_is_free(view: &View, tenant: &str, name: &str, hint: &str) ->
     }
 }
 
-/// Handles `PATCH /api/admin/clusters/{c}`, which changes the timeouts of a cluster.
+/// Handles `PATCH /api/admin/clusters/{c}`, which changes the settings of a cluster.
 pub(crate) async fn set(call: &Call<'_>, id: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.operator(view)).await?;
-    let timeouts: ClusterTimeouts = fields::read(body)?;
+    let settings: ClusterSettings = fields::read(body)?;
+    require_features(call, &settings).await?;
 
     let written = call
         .write(|view| {
@@ -203,9 +237,12 @@ pub(crate) async fn set(call: &Call<'_>, id: &str, body: &Map<String, Value>) ->
             let entry = directory::find(view, id)?.ok_or_else(|| refuse::not_found("cluster"))?;
 
             let mut cluster = entry.cluster.clone();
-            apply_timeouts(&timeouts, &mut cluster)?;
+            apply_settings(&settings, &mut cluster)?;
             if cluster == entry.cluster {
                 return Ok(WritePlan::Unchanged(cluster));
+            }
+            if cluster.wireguard && !entry.cluster.wireguard {
+                check_keys(view, &cluster.id)?;
             }
 
             compares.push(Compare::at(&entry.key, entry.revision));

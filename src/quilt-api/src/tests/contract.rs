@@ -218,6 +218,7 @@ async fn every_field_of_a_heartbeat_changes_the_node() {
         "host": {"id": "a"}, "network_problem": "a firewall", "allocatable": {"cpu": "7"},
         "devices": {"example.com/card": {"capacity": 2, "healthy": 1}}, "features": {"declared": ["A"]},
         "images": [{"names": ["a:1"], "size_bytes": 7}],
+        "peering": {"public_key": format!("{}=", "A".repeat(43)), "wireguard_port": 7, "dns_port": 7},
     });
 
     let plane = Plane::start().await;

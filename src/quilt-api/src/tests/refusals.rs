@@ -67,6 +67,7 @@ const CLUSTER: &[Field] = &[
     ("node_timeout_secs", "integer", false),
     ("placement_grace_secs", "integer", false),
     ("pod_toleration_secs", "integer", false),
+    ("wireguard", "boolean", false),
     ("ttl_secs", "integer", false),
 ];
 const TOKEN: &[Field] = &[("ttl_secs", "integer", false), ("max_uses", "integer", false)];
@@ -219,7 +220,7 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         case("DELETE", format!("{admin}/budget"), Who::Operator, &[], Value::Null),
         case("PATCH", format!("{admin}/pod-security"), Who::Operator, FLOOR, json!({"floor": "baseline"})),
         case("PATCH", "/api/admin/budgets".into(), Who::Operator, ENFORCEMENT, json!({"enforced": true})),
-        case("PATCH", format!("/api/admin/clusters/{cluster}"), Who::Operator, &CLUSTER[3..6], json!({})),
+        case("PATCH", format!("/api/admin/clusters/{cluster}"), Who::Operator, &CLUSTER[3..7], json!({})),
         case("GET", "/api/keys".into(), Who::Tenant, &[], Value::Null),
         case("POST", "/api/keys".into(), Who::Tenant, KEY, json!({})),
         case("DELETE", "/api/keys/unknown".into(), Who::Tenant, &[], Value::Null),

@@ -33,7 +33,8 @@ fn with(mut base: Value, field: &str, value: Value) -> Value {
 // The expected shapes.
 fn cluster() -> Value {
     json!({"id": "string", "tenant_id": "string", "name": "string", "pod_cidr": "string", "node_cidr_prefix": "int",
-        "node_timeout_secs": "int", "placement_grace_secs": "int", "pod_toleration_secs": "int", "service_cidr": "string", "created_at": "int"})
+        "node_timeout_secs": "int", "placement_grace_secs": "int", "pod_toleration_secs": "int", "service_cidr": "string",
+        "wireguard": "boolean", "created_at": "int"})
 }
 
 fn node() -> Value {

@@ -133,15 +133,16 @@ impl Session {
     /// Long-polls the data from which the node sets up its networking, such as the cluster's nodes, Services and
     /// endpoints. The response may contain only the changes since `etag`.
     pub(crate) async fn network(&self, etag: Option<&str>) -> Result<ApiResponse<ClusterNetwork>, SessionError> {
-        self.send(self.long_poll("network", etag, true)).await
+        self.send(self.long_poll("network?wireguard=supported", etag, true)).await
     }
 
     fn long_poll(&self, route: &str, etag: Option<&str>, waits: bool) -> ApiRequest {
         // Send `wait_secs` too, because a replica that runs `quiltd` 0.3.0 ignores `timeout_secs`. Without `wait_secs`
         // it would respond at once, and the agent would poll it in a busy loop.
         let (wait_secs, timeout_secs) = if waits { (WAIT_SECS_MAX, POLL_TIMEOUT_SECS) } else { (0, 0) };
-        let request =
-            ApiRequest::get(self.path(&format!("/{route}?wait_secs={wait_secs}&timeout_secs={timeout_secs}")));
+        let separator = if route.contains('?') { '&' } else { '?' };
+        let path = format!("/{route}{separator}wait_secs={wait_secs}&timeout_secs={timeout_secs}");
+        let request = ApiRequest::get(self.path(&path));
         let request = request.long_poll(Duration::from_secs(timeout_secs));
 
         match etag {

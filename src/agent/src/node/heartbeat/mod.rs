@@ -3,7 +3,7 @@
 //! The first heartbeat also describes the node, which may have changed since the agent last ran. So does the first
 //! heartbeat after a replica has failed to respond: the control plane may have been restored meanwhile from a backup
 //! with an older description. The node is also described again when its runtime's version, its devices or its images
-//! change. Other heartbeats have only the node's state, the ID of its host, any problem of its network, its pressure
+//! change. Other heartbeats have only the node's state, the ID of its host, any problem of its network, its key for WireGuard, its unreachable peers, its pressure
 //! conditions and its measured usage. A change of the state or the pressure is sent at once.
 
 pub(crate) mod host;
@@ -118,8 +118,14 @@ pub(crate) async fn run(
         report.pressure = pressure;
         let state = if is_runtime_down { NodeState::NotReady } else { NodeState::Ready };
         let reported = restart.as_ref().map(|restart| restart.header.clone());
-        let heartbeat =
-            Heartbeat { state: state.to_string(), host: Some(host.claim(is_replaced)), network_problem, tunnel, report };
+        let heartbeat = Heartbeat {
+            state: state.to_string(),
+            host: Some(host.claim(is_replaced)),
+            network_problem,
+            tunnel,
+            peering: pods.runtime.peering(),
+            report,
+        };
 
         let answer = session.heartbeat(&heartbeat, trust.sha256(), reported.as_deref()).await;
         let was_replaced = is_replaced;

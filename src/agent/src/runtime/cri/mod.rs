@@ -42,6 +42,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::future::{BoxFuture, FutureExt};
+use quilt_api_types::network::Peering;
 use quilt_api_types::agents::{NodeFeatures, NodeImage, RuntimeHandler};
 use quilt_values::well_known::RESIZE_FEATURE;
 use tokio::sync::{OnceCell, Semaphore};
@@ -226,6 +227,10 @@ impl Runtime for CriRuntime {
 
     fn network_problem(&self) -> Option<String> {
         self.node.network.problem()
+    }
+
+    fn peering(&self) -> Option<Peering> {
+        Some(self.node.network.peering())
     }
 
     fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, Usage>>> {

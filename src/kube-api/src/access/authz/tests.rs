@@ -34,6 +34,7 @@ fn cluster(tenant: &str) -> Cluster {
         pod_security_floor: quilt_api_types::tenants::PodSecurityLevel::Privileged,
         service_cidr: directory::SERVICE_CIDR.into(),
         load_balancer_cidr: directory::LOAD_BALANCER_CIDR.into(),
+        wireguard: false,
         expiry: None,
         created_at: 0,
     }

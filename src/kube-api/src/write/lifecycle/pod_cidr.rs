@@ -57,6 +57,9 @@ pub(crate) fn is_missing(node: &Value) -> bool {
 
 /// Refuses a subnet that a kubelet has chosen itself. Warns if another client chooses a subnet outside the Pod range
 /// while the cluster has nodes of agents, which cannot reach that subnet.
+///
+/// Also refuses a new Node in a cluster with WireGuard unless an agent registers it, since its traffic would not be
+/// encrypted.
 pub(super) fn admit(
     write: &ObjectWrite<'_>,
     view: &View,
@@ -64,6 +67,12 @@ pub(super) fn admit(
     old: Option<&Value>,
     new: &mut Value,
 ) -> Result<Claims, Problem> {
+    if write.cluster.wireguard && old.is_none() && !is_agent_node(new) {
+        let why = "the cluster uses WireGuard, which only nodes of quiltd agent support: run the agent on this host, \
+            or switch WireGuard off";
+        return Err(Problem::forbidden(write.kind, field::text_or_empty(new, &["metadata", "name"]), why));
+    }
+
     if write.identity.kind == IdentityKind::ControlPlane
         || old.and_then(named_subnet).is_some()
         || named_subnet(new).is_none()

@@ -144,7 +144,7 @@ impl TestNode {
                 }
                 Change::Policy(n, policy) => drop(delta.pods.insert(n.to_string(), policy)),
                 Change::Node(first, exists) => {
-                    let route = NodeRoute { address: ip(NODES[1]), subnet: "10.42.1.0/24".to_owned() };
+                    let route = NodeRoute { address: ip(NODES[1]), subnet: "10.42.1.0/24".to_owned(), contact: None };
                     delta.nodes.insert(first.to_string(), exists.then_some(route));
                 }
                 Change::Pod(n, ports) => {

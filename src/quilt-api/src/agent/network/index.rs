@@ -16,6 +16,7 @@ use http::header::IF_NONE_MATCH;
 use quilt_api_types::dns::{self, DnsSettings};
 use quilt_api_types::network::{NodeRoute, PodPolicy};
 use quilt_kube_api::store::cidr::{Ipv4Block, routable};
+use quilt_kube_api::store::directory::Cluster;
 use quilt_kube_api::store::index::Index;
 use quilt_kube_api::store::{
     self, CONFIG_MAPS, ENDPOINT_SLICES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, ResourceKind, SERVICES, StoredObject,
@@ -29,6 +30,7 @@ use tokio::sync::{Mutex, watch};
 use super::journal::{Journal, hash, to_text};
 use super::policies::{Affected, Policies};
 use super::services::Services;
+use crate::agent::peering;
 use crate::agent::peers::reachable;
 use crate::request::call::Agent;
 use crate::response::reply::is_known;
@@ -52,7 +54,9 @@ pub(crate) struct Network {
     zones: HashMap<String, String>,
     /// The field `dns` of the JSON document that answers a poll, and the hash of that field.
     dns: Option<(String, u128)>,
-    /// Signals a change that concerns all nodes: of nodes, Services or DNS settings.
+    /// The fields of that document that come from the settings of the cluster, as they were last seen.
+    settings: String,
+    /// Signals a change that concerns all nodes: of nodes, Services, DNS settings or the cluster's settings.
     changed: watch::Sender<()>,
     /// The lock of the one poll that keeps the index up to date.
     follower: Arc<Mutex<()>>,
@@ -96,10 +100,20 @@ pub(super) struct Changes {
 }
 
 impl Network {
+    /// Wakes all polls if the settings of the cluster have changed. They are not among the objects of the index.
+    pub(super) fn note_settings(&mut self, cluster: &Cluster) {
+        let settings = render_settings(cluster);
+        if self.settings != settings {
+            self.settings = settings;
+            self.changed.send_replace(());
+        }
+    }
+
     /// Answers one poll: with nothing, with a delta since the tag in `headers`, or with the whole document.
     pub(super) fn answer(&mut self, agent: &Agent, headers: &HeaderMap) -> Answer {
         let node = agent.node.name();
         let cluster = &agent.entry.cluster;
+        self.note_settings(cluster);
         let own = self.pods.entry(node.to_owned()).or_default();
 
         let mut compute = || self.policies.for_node(node, &cluster.pod_cidr, &cluster.service_cidr);
@@ -114,10 +128,11 @@ impl Network {
         let changes = Changes { of_cluster: self.changed.subscribe(), of_node: own.changed.subscribe(), follower };
 
         let journals = [&self.nodes, &self.services.journal, &own.journal];
-        // The tag is salted with the node's uid, its zone and the DNS settings. So an agent gets the whole document if
+        // The tag is salted with the node's uid, its zone and the settings of DNS and of the cluster. So an agent gets the whole document if
         // one of them has changed since its last poll. The uid changes when the agent registers again as a new node.
         let zone = self.zones.get(node).map_or("", String::as_str);
-        let salt = hash(&format!("{}{zone}", agent.node.uid())) ^ self.dns.as_ref().map_or(0, |(_, hash)| *hash);
+        let settings = &self.settings;
+        let salt = hash(&format!("{}{zone}{settings}", agent.node.uid())) ^ self.dns.as_ref().map_or(0, |(_, hash)| *hash);
         let zone = if zone.is_empty() { String::new() } else { format!(r#""zone":{},"#, Value::from(zone)) };
         let tag = format!("\"{}\"", journals.map(|journal| format!("{:x}", journal.digest() ^ salt)).join("-"));
         if is_known(headers, &tag) {
@@ -140,7 +155,7 @@ impl Network {
         let dns = if is_delta { "" } else { self.dns.as_ref().map_or("", |(text, _)| text) };
 
         let document = format!(
-            r#"{{"is_delta":{is_delta},{zone}{dns}"pod_cidr":{},"service_cidr":{},"nodes":{},"services":{},"pods":{}}}"#,
+            r#"{{"is_delta":{is_delta},{settings}{zone}{dns}"pod_cidr":{},"service_cidr":{},"nodes":{},"services":{},"pods":{}}}"#,
             to_text(&cluster.pod_cidr),
             to_text(&cluster.service_cidr),
             self.nodes.render(nodes.into_iter().filter(|name| *name != node)),
@@ -158,6 +173,10 @@ impl Network {
             }
         }
     }
+}
+
+fn render_settings(cluster: &Cluster) -> String {
+    format!(r#""wireguard":{},"node_timeout_secs":{},"#, cluster.wireguard, cluster.node_timeout_secs)
 }
 
 /// Parses the digests of nodes, Services and Pods from the tag in `If-None-Match`.
@@ -223,5 +242,6 @@ fn route(node: &StoredObject) -> Option<NodeRoute> {
     }
 
     let address = routable(reachable(node)?)?;
-    Some(NodeRoute { address, subnet: Ipv4Block::parse_leniently(node.text(&["spec", "podCIDR"]))?.to_string() })
+    let subnet = Ipv4Block::parse_leniently(node.text(&["spec", "podCIDR"]))?.to_string();
+    Some(NodeRoute { address, subnet, contact: peering::contact(node) })
 }

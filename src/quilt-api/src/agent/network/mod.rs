@@ -25,7 +25,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::select_all;
 use quilt_kube_api::Api;
-use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::http::problem::{Code, Problem};
 use quilt_kube_api::store::index::Index;
 use quilt_kube_api::store::{NETWORK_POLICIES, directory};
 use quilt_raft::{Consistency, Limit, View};
@@ -34,8 +34,11 @@ use tokio::time::Instant;
 pub(crate) use self::index::Network;
 use self::index::{Answer, Changes};
 use super::changes::{batches, watch_entry};
+use super::peering::NO_KEY;
 use crate::agent::AgentState;
 use crate::request::call::{Agent, Call};
+use crate::request::query::query_value;
+use crate::response::refuse;
 use crate::response::reply::Reply;
 
 /// How long a waiting poll may take to get a view of the local state.
@@ -46,11 +49,20 @@ pub(crate) async fn get(
     call: &Call<'_>,
     cluster: &str,
     node: &str,
+    query: &str,
     wait_secs: u64,
 ) -> Result<Reply, Problem> {
     let mut timeout = pin!(tokio::time::sleep_until(Instant::now() + Duration::from_secs(wait_secs)));
     call.build_index(&agents.network, cluster, node).await?;
-    let authenticate = |view: &View| Ok((view.clone(), call.agent(view, cluster, node)?));
+    let supports_wireguard = query_value(query, "wireguard") == Some("supported");
+    let authenticate = |view: &View| {
+        let agent = call.agent(view, cluster, node)?;
+        // An agent that ignores the setting would send plain text. Without the network, it starts no Pod.
+        if agent.entry.cluster.wireguard && !supports_wireguard {
+            return Err(refuse::with(Code::Conflict, NO_KEY));
+        }
+        Ok((view.clone(), agent))
+    };
 
     // The read is linearizable, so that the answer is not older than what another replica has answered.
     let (view, agent) = call.read(authenticate).await?;
@@ -129,12 +141,13 @@ async fn wait_for_change(agents: &AgentState, api: &Api, cluster: &str, changes:
 async fn follow(agents: &AgentState, api: &Api, cluster: &str) -> Option<()> {
     let replica = &api.replica;
     let mut view = replica.read(Consistency::Stale, VIEW_TIMEOUT).await.ok()?;
-    directory::find(&view, cluster).ok()??;
 
     let watches = Network::prefixes(cluster).into_iter().map(|prefix| batches(replica.watch(prefix, view.revision())));
     let mut changes = select_all(watches.chain(watch_entry(replica, cluster, view.revision())));
     loop {
-        with_index(agents, api, view, cluster.to_owned(), |_| ()).await.ok()?;
+        let entry = directory::find(&view, cluster).ok()??;
+        let note_settings = move |network: &mut Network| network.note_settings(&entry.cluster);
+        with_index(agents, api, view, cluster.to_owned(), note_settings).await.ok()?;
         changes.next().await??;
         view = replica.read(Consistency::Stale, VIEW_TIMEOUT).await.ok()?;
     }

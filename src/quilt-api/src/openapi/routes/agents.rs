@@ -45,8 +45,8 @@ pub(super) static GROUP: Group = Group {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/network",
             route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Network },
             operations: &[get::<ClusterNetwork>("getNetwork", "Get routes, Services and policies, or their changes")
-                .query(&[WAIT, TIMEOUT])
-                .refuses(&[Code::UnprocessableEntity])
+                .query(&[WAIT, TIMEOUT, WIREGUARD])
+                .refuses(&[Code::Conflict, Code::UnprocessableEntity])
                 .conditional()],
         },
         Path {
@@ -185,6 +185,13 @@ pub(super) const TIMEOUT: Parameter = Parameter {
     about: "Takes the place of `wait_secs`, and may be longer. Replicas of quiltd 0.3.0 ignore it.",
     is_required: false,
     schema: || json!({"type": "integer", "minimum": 0, "maximum": TIMEOUT_SECS_MAX}),
+};
+
+const WIREGUARD: Parameter = Parameter {
+    name: "wireguard",
+    about: "Says that the agent supports WireGuard. Without it, a cluster that uses WireGuard answers 409.",
+    is_required: false,
+    schema: || json!({"type": "string", "enum": ["supported"]}),
 };
 
 const MAX_BYTES: Parameter = Parameter {

@@ -3,7 +3,7 @@
 //! The routes manage tenants (the owners of clusters), their credentials and budgets (limits on what they may store),
 //! and settings of clusters.
 
-use quilt_api_types::clusters::{Cluster, ClusterTimeouts, Undelete};
+use quilt_api_types::clusters::{Cluster, ClusterSettings, Undelete};
 use quilt_api_types::keys::{CreatedKey, Keys, NewKey, TokenKey, TokenKeys};
 use quilt_api_types::tenants::{
     Budget, CreatedTenant, DeletedTenants, Enforcement, NewTenant, NewToken, PodSecurityFloor, Tenant, TenantChange,
@@ -101,7 +101,8 @@ pub(super) static GROUP: Group = Group {
         Path {
             template: "/api/admin/clusters/{cluster}",
             route: |[cluster, ..]| Route::AdminCluster { cluster },
-            operations: &[patch::<ClusterTimeouts>("setCluster", "Change when the placements of silent nodes move")
+            operations: &[patch::<ClusterSettings>("setCluster", "Change the timeouts for silent nodes, or switch WireGuard")
+                .refuses(&[Code::Conflict])
                 .answers::<Cluster>(200)],
         },
         Path {

@@ -7,6 +7,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::request::peering;
+
 /// Derives the `state` of a node from its condition `Ready` and its taints.
 pub(crate) fn state(node: &Value) -> NodeState {
     if is_draining(node) {
@@ -66,6 +68,7 @@ pub(crate) fn render(cluster: &str, node: &StoredObject) -> Node {
     let labels = json_annotation(node, well_known::LABELS)
         .or_else(|| Deserialize::deserialize(&node.value["metadata"]["labels"]).ok());
     let taints = taints(&node.value).filter(|taint| !is_own_taint(taint));
+    let unreachable = peering::read(&node.value).and_then(|stored| stored.reported.unreachable);
 
     Node {
         id: node.uid().to_owned(),
@@ -81,6 +84,7 @@ pub(crate) fn render(cluster: &str, node: &StoredObject) -> Node {
         gpu_inventory: json_annotation(node, well_known::GPU_INVENTORY).unwrap_or_default(),
         gpu_runtime: json_annotation(node, well_known::GPU_RUNTIME),
         vmm_runtime: json_annotation(node, well_known::VMM_RUNTIME),
+        unreachable_peers: unreachable.filter(|peers| peers.count > 0),
         last_heartbeat_at: None,
         created_at: node.created_at(),
     }

@@ -31,7 +31,7 @@ pub(crate) fn read(view: &View, tenant: &str) -> Result<(TenantPolicy, Compare),
 }
 
 /// Fails with 503 unless all replicas support `feature`.
-async fn require_feature(call: &Call<'_>, feature: Feature, what: &str) -> Result<(), Problem> {
+pub(crate) async fn require_feature(call: &Call<'_>, feature: Feature, what: &str) -> Result<(), Problem> {
     if call.has_feature(feature).await {
         return Ok(());
     }
