@@ -39,6 +39,7 @@ mod placements;
 mod port_forward;
 mod projects;
 mod proxy;
+mod public_name;
 mod quilt;
 mod quilt_routes;
 mod quotas;

@@ -71,7 +71,7 @@ mod pod;
 mod runtime;
 mod supervisor;
 
-pub use control_plane::{gateway, replicas};
+pub use control_plane::{gateway, replicas, roots};
 pub use endpoint::metrics;
 pub use error::AgentError;
 pub use node::requirements::{check_host, list_missing};
@@ -292,7 +292,7 @@ async fn serve(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), AgentError> {
     let volumes = storage_path::choose_root(data, options.storage_path.as_deref())?;
-    let authority = Authority::read(&options.ca_file, data)?;
+    let authority = Authority::read(options.ca_file.as_deref(), data)?;
     let servers = options.servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
     let control = ControlPlane::new(&servers, &authority.certificates, data)?;
 
@@ -355,7 +355,7 @@ async fn serve(
     let metrics = NodeMetrics::new(options, session.clone(), pods.clone());
     let server = KubeletServer::new(
         &certificate,
-        &authority.certificates,
+        &authority.list_client_cas(&certificate),
         pods.clone(),
         metrics.clone(),
         &options.cluster,

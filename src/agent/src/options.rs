@@ -67,8 +67,8 @@ pub struct AgentOptions {
     /// File with a join token (`qj_…`). Required for the first start, and after the node was removed.
     pub join_token_file: Option<PathBuf>,
     /// CA certificates (PEM) of the control plane, both for requests to it and for its requests to the kubelet
-    /// endpoint.
-    pub ca_file: PathBuf,
+    /// endpoint. Without a file, the CAs of the system verify the servers.
+    pub ca_file: Option<PathBuf>,
     /// Name of the node; the hostname by default.
     pub name: Option<String>,
     pub data_dir: PathBuf,
@@ -181,7 +181,7 @@ impl AgentOptions {
             servers,
             cluster: cluster.into(),
             join_token_file: None,
-            ca_file: ca_file.into(),
+            ca_file: Some(ca_file.into()),
             name: None,
             data_dir: data_dir.into(),
             runtime: RuntimeKind::default(),

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_agent::{AgentError, AgentOptions, ContainerOptions, OnShutdown, Reset, RuntimeKind};
+use quilt_agent::{AgentError, AgentOptions, ContainerOptions, OnShutdown, Reset, RuntimeKind, roots};
 use quilt_host::config::Role;
 use quilt_host::exit::{Failure, agent_error, hinted};
 use quilt_host::tls::files;
-use quilt_host::{http, output, signals};
+use quilt_host::{output, signals};
 use quilt_values::quantity::Quantity;
 
 use crate::client::{duration, parse_listen, tls_address};
@@ -50,8 +50,9 @@ pub(crate) struct Agent {
     /// File with a join token, as printed by quiltd cluster join-token; needed for the first start only.
     #[arg(long, value_name = "FILE")]
     join_token_file: Option<PathBuf>,
-    /// CA certificate of the control plane, PEM.
-    #[arg(long, required = true, value_name = "FILE")]
+    /// CA certificate of the control plane, PEM. Without this flag, the CAs of the system or those in `SSL_CERT_FILE`
+    /// verify --server.
+    #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Name of the node; the hostname by default.
     #[arg(long, visible_alias = "node-name", value_name = "NAME")]
@@ -249,7 +250,8 @@ impl Agent {
     /// is still running on this host.
     pub(super) fn check(self) -> anyhow::Result<()> {
         let options = self.options()?;
-        http::certificates(&files::read(&options.ca_file)?).context("--ca")?;
+        let ca_pem = options.ca_file.as_deref().map(files::read).transpose()?;
+        roots::load(ca_pem.as_deref().unwrap_or(roots::SYSTEM_LINE)).context("--ca")?;
         quilt_agent::StoredNode::check_name(&options).map_err(agent_error)?;
         if options.runtime == RuntimeKind::Cri {
             quilt_agent::check_host(&options.containers).map_err(agent_error)?;
@@ -258,11 +260,11 @@ impl Agent {
     }
 
     pub(super) fn options(self) -> anyhow::Result<AgentOptions> {
-        // clap requires `--cluster` and `--ca` unless there is a subcommand, so the defaults are never used.
+        // clap requires `--cluster` unless there is a subcommand, so the default is never used.
         let cluster = self.cluster.unwrap_or_default();
-        let ca = self.ca.unwrap_or_default();
 
-        let mut options = AgentOptions::new(self.server, cluster, ca, self.data_dir);
+        let mut options = AgentOptions::new(self.server, cluster, PathBuf::new(), self.data_dir);
+        options.ca_file = self.ca;
         options.join_token_file = self.join_token_file;
         self.node.fill_options(&mut options)?;
         options.name = self.name;

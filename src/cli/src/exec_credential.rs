@@ -155,6 +155,11 @@ impl ExecCredential {
         }
 
         command.env_clear().current_dir("/").process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
+        for name in ["SSL_CERT_FILE", "SSL_CERT_DIR"] {
+            let path = std::env::var_os(name).and_then(|path| std::path::absolute(path).ok());
+            command.envs(path.map(|path| (name, path)));
+        }
+
         let mut child = command.spawn().context("cannot start quiltd proxy")?;
         // An error is ignored here: if the proxy has ended already, the caller finds out.
         let _ended = child.stdin.take().map(|mut stdin| stdin.write_all(ca_pem.as_bytes()));

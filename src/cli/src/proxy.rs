@@ -8,9 +8,10 @@ use std::time::Duration;
 use anyhow::Context;
 use quilt_agent::gateway::Gateway;
 use quilt_agent::replicas::{PROBE_TIMEOUT, Refresh, Replicas, http_client};
+use quilt_agent::roots;
 use quilt_host::exit::{Failure, Hinted};
 use quilt_host::tls::files;
-use quilt_host::{http, log, machine, output, signals};
+use quilt_host::{log, machine, output, signals};
 use tokio::net::TcpListener;
 
 use crate::client::{block_on, duration, tls_address};
@@ -39,9 +40,10 @@ pub(crate) struct Proxy {
         value_name = "URL"
     )]
     address: Vec<String>,
-    /// CA certificate of the control plane, PEM; a changed file takes effect without a restart.
+    /// CA certificate of the control plane, PEM; a changed file takes effect without a restart. Without this flag, the
+    /// CAs of the system or those in `SSL_CERT_FILE` verify --address.
     #[arg(long, env = "QUILTD_CA", value_name = "FILE")]
-    ca: PathBuf,
+    ca: Option<PathBuf>,
     /// Address for clients; port 0 picks a free one.
     #[arg(long, env = "QUILTD_PROXY_LISTEN", default_value = "127.0.0.1:7445", value_name = "IP:PORT")]
     listen: SocketAddr,
@@ -61,8 +63,12 @@ impl Proxy {
                 .hint("give the URL of a replica");
         }
 
-        let ca_pem = files::read(&self.ca).context("--ca")?;
-        let client = probing_client(&ca_pem).with_context(|| format!("--ca '{}'", self.ca.display()))?;
+        let ca_pem = self.ca.as_deref().map(files::read).transpose().context("--ca")?;
+        let ca_pem = ca_pem.unwrap_or_else(|| roots::SYSTEM_LINE.to_owned());
+        let client = match &self.ca {
+            Some(file) => probing_client(&ca_pem).with_context(|| format!("--ca '{}'", file.display()))?,
+            None => probing_client(&ca_pem)?,
+        };
         let discovery = self.discovery.discovery(&self.address, &ca_pem);
         let name = control_plane_name(&self.address, &ca_pem);
         let replicas = Replicas::new(self.address.clone(), client, discovery, PROBE_TIMEOUT);
@@ -79,7 +85,7 @@ impl Proxy {
             tokio::select! {
                 () = gateway.serve() => tracing::info!("no connection within --idle-timeout: stopping"),
                 () = replicas.refresh(Refresh::All) => {}
-                () = follow_ca(&self.ca, ca_pem, &replicas) => {}
+                () = follow_ca(self.ca.as_deref(), ca_pem, &replicas) => {}
                 () = signals::termination() => {}
             }
             Ok(())
@@ -99,18 +105,16 @@ fn is_address_of(url: &str, listen: SocketAddr) -> bool {
 /// Returns the HTTP client that probes replicas. Clients of the proxy verify a replica by the name 127.0.0.1, so this
 /// client does not require the replica's address in its certificate either.
 pub(crate) fn probing_client(ca_pem: &str) -> anyhow::Result<reqwest::Client> {
-    Ok(http_client(&http::certificates(ca_pem)?, &[])?)
+    Ok(http_client(&roots::load(ca_pem)?, &[])?)
 }
 
 /// Reads the CA file again and again, and trusts the new CA after a change. Never completes.
-async fn follow_ca(file: &Path, mut current: String, replicas: &Replicas) {
+async fn follow_ca(file: Option<&Path>, mut current: String, replicas: &Replicas) {
     loop {
         tokio::time::sleep(CA_INTERVAL).await;
 
         // Skip a `--ca` that is a pipe, because a pipe can be read only once.
-        if !file.is_file() {
-            continue;
-        }
+        let Some(file) = file.filter(|file| file.is_file()) else { continue };
         let Some(pem) = files::read(file).ok().filter(|pem| *pem != current) else { continue };
         match probing_client(&pem) {
             Ok(client) => replicas.trust(client),

@@ -17,7 +17,8 @@ use quilt_host::identity::names;
 use quilt_host::identity::owner::Owner;
 use quilt_host::join::Joining;
 use quilt_host::machine;
-use quilt_host::options::{Options, PeerAddress, Servers, Start};
+use quilt_host::options::{Options, PeerAddress, PublicAccess, Servers, Start};
+use quilt_host::tls::sni::SniCertificates;
 use quilt_host::ui_port::UiFlags;
 use quilt_kube_api::WebhookAllow;
 use quilt_proto::ReplicaId;
@@ -118,6 +119,8 @@ pub(crate) struct Server {
     addon_dir: Option<PathBuf>,
     #[command(flatten)]
     pub(super) ranges: RangeFlags,
+    #[command(flatten)]
+    public: PublicAccess,
     #[command(flatten)]
     ui: UiFlags,
     #[command(flatten)]
@@ -232,6 +235,7 @@ impl Server {
         self.ranges.read()?;
         self.logins.open()?;
         self.ui.open()?;
+        SniCertificates::open(&self.public.tls_sni_cert_key)?;
         self.audit.options(&self.data_dir).map_or(Ok(()), |audit| AuditLog::new(&audit).map(drop))
     }
 
@@ -273,6 +277,7 @@ impl Server {
             add_on_dir: self.addon_dir,
             start: if joined.is_some() { Start::Join } else { Start::Bootstrap },
             names: self.name,
+            public: self.public,
             kv_api: self.kv_api.into(),
             log_keep_bytes: self.log_keep,
             history_window: self.history_window,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::FutureExt;
+use quilt_agent::roots;
 use quilt_api_types::admin_keys::{AdminRole, LoginToken, NewLoginToken};
 use quilt_api_types::clusters::{Cluster, Clusters, JoinToken, NewJoinToken};
 use quilt_api_types::operators::{CreatedReplicaToken, Endpoint, NewReplicaToken};
@@ -18,7 +19,7 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
 use crate::client::session::{Limit, Request, Session};
-use crate::client::{Connection, block_on, duration, tls_address, whole_seconds};
+use crate::client::{Connection, block_on, duration, has_dns_name, tls_address, whole_seconds};
 use crate::find;
 
 const CA: &str = "/api/admin/ca";
@@ -68,6 +69,9 @@ pub(crate) struct SetupToken {
     /// The Pod range of that cluster, against which a host's routes are checked before it joins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pod_cidr: Option<String>,
+    /// Whether one of the addresses is a public name, which the CAs of the system verify.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_public: bool,
 }
 
 /// A replica of the token's control plane.
@@ -150,8 +154,9 @@ impl SetupToken {
 
         // While the CA is being replaced, there are several CAs. The first answer was not verified, and the token
         // vouches for only one CA in it. So fetch the CAs again, over TLS that is verified with that one.
-        let ca_pem = get(http::client(Some(&pinned), REQUEST_TIMEOUT)?).await?.text().await?;
-        Ok(Reached { url: url.to_owned(), ca_pem })
+        let system = if self.is_public { roots::SYSTEM_LINE } else { "" };
+        let ca_pem = get(http::client(Some(&(pinned + system)), REQUEST_TIMEOUT)?).await?.text().await?;
+        Ok(Reached { url: url.to_owned(), ca_pem: ca_pem + system })
     }
 }
 
@@ -195,7 +200,8 @@ impl NewSetupToken {
     }
 
     pub(crate) fn request(&self, connection: &Connection) -> anyhow::Result<SetupToken> {
-        block_on(Box::pin(self.create(&Session::open(connection, Limit::Total)?)))
+        let trusted = connection.read_ca()?;
+        block_on(Box::pin(self.create(&Session::open(connection, Limit::Total)?, &trusted)))
     }
 
     pub(crate) fn print(&self, connection: &Connection) -> anyhow::Result<()> {
@@ -213,9 +219,10 @@ impl NewSetupToken {
         Ok(())
     }
 
-    async fn create(&self, session: &Session) -> anyhow::Result<SetupToken> {
+    /// `trusted` is the CA file by which the session verifies the control plane.
+    async fn create(&self, session: &Session, trusted: &str) -> anyhow::Result<SetupToken> {
         let ca = ca_hash(&session.send(&Request::get(CA)).await?.text().await?)?;
-        let shared = session.get::<Endpoint>("/api/admin/endpoint").await?.url;
+        let Endpoint { url: shared, public_certificate, .. } = session.get("/api/admin/endpoint").await?;
         let uses = self.uses.unwrap_or(1);
 
         let mut cluster = None;
@@ -249,6 +256,11 @@ impl NewSetupToken {
             }
         };
 
+        // A new replica receives the root key, so no CA but the control plane's own may vouch for the server it asks.
+        let is_by_name = session.urls().iter().any(|url| has_dns_name(url));
+        let has_public_name = public_certificate.is_some() || is_by_name && roots::includes_system(trusted);
+        let is_public = has_public_name && matches!(self.purpose, Purpose::Agent | Purpose::Login);
+
         let mut addresses = session.urls();
         if let Some(url) = shared.and_then(|url| tls_address(&url).ok())
             && !addresses.contains(&url)
@@ -263,7 +275,7 @@ impl NewSetupToken {
             addresses.retain(|url| !is_local(url));
         }
         anyhow::ensure!(!addresses.is_empty(), "a token needs an https URL in --address");
-        Ok(SetupToken { addresses, ca, secret, cluster, pod_cidr })
+        Ok(SetupToken { addresses, ca, secret, cluster, pod_cidr, is_public })
     }
 }
 
@@ -274,6 +286,7 @@ mod tests {
     fn token(address: &str) -> SetupToken {
         SetupToken {
             pod_cidr: None,
+            is_public: false,
             addresses: vec![address.into()],
             ca: "a1".repeat(32),
             secret: "qj_a".into(),

@@ -1,11 +1,12 @@
 //! Builds the HTTP clients with which commands call replicas, and turns their failures into errors with hints. Except
-//! for `unverified_client`, the clients trust only the given CA.
+//! for `unverified_client`, the clients trust only what their [CA file](quilt_agent::roots) stands for.
 
 use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use quilt_agent::roots;
 use quilt_api_types::service::ErrorBody;
 use quilt_kube_api::AcceptedLeaf;
 use reqwest::StatusCode;
@@ -35,7 +36,7 @@ pub fn client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<reqwest
 }
 
 /// Builds a client for the replicas at the `given` URLs and for further replicas that they name. It trusts only
-/// `ca_pem`.
+/// `ca_pem`, or without it the CAs of the system.
 pub fn replicas_client(
     ca_pem: Option<&str>,
     given: &[String],
@@ -65,10 +66,16 @@ pub fn relay_client(ca_pem: Option<&str>, given: &[String], timeout: Duration) -
 }
 
 fn replicas_tls(ca_pem: Option<&str>, given: &[String]) -> anyhow::Result<rustls::ClientConfig> {
-    match ca_pem {
-        Some(pem) => quilt_agent::replicas::tls_config(&certificates(pem)?, given).context("invalid CA certificate"),
-        None => tls_config(None),
-    }
+    let trusted = match ca_pem {
+        Some(pem) => roots::load(pem)?,
+        None if given.iter().all(|url| url.starts_with("http://")) => return tls_config(None),
+        // On a host without CAs, the failed handshake leads to the better hint.
+        None => match roots::load(roots::SYSTEM_LINE) {
+            Ok(system) => system,
+            Err(_) => return tls_config(None),
+        },
+    };
+    quilt_agent::replicas::tls_config(&trusted, given).context("invalid CA certificate")
 }
 
 /// Builds a client that does not verify certificates. The caller must verify the responses by other means.
@@ -78,13 +85,13 @@ pub fn unverified_client(timeout: Duration) -> anyhow::Result<reqwest::Client> {
 }
 
 fn tls_config(ca_pem: Option<&str>) -> anyhow::Result<rustls::ClientConfig> {
-    let mut roots = rustls::RootCertStore::empty();
+    let mut trusted = rustls::RootCertStore::empty();
     if let Some(pem) = ca_pem {
-        for certificate in certificates(pem)? {
-            roots.add(certificate).context("invalid CA certificate")?;
+        for certificate in roots::load(pem)? {
+            trusted.add(certificate).context("invalid CA certificate")?;
         }
     }
-    Ok(quilt_tls::tls_client()?.with_root_certificates(roots).with_no_client_auth())
+    Ok(quilt_tls::tls_client()?.with_root_certificates(trusted).with_no_client_auth())
 }
 
 pub fn certificates(pem: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
@@ -195,7 +202,8 @@ fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
         // A wrong CA can also show as `BadSignature`, because the CAs of all control planes have the same name.
         (
             "its certificate is not signed by the CA given with --ca",
-            "use the ca.crt of this control plane, and the port of the API, not the one for peers",
+            "use the ca.crt of this control plane, and the port of the API, not the one for peers; for a name with a \
+             public certificate, leave out --ca",
         )
     } else if has(&["NotValidForName"]) {
         (

@@ -1,11 +1,12 @@
 //! The options with which the command line starts a server: [`Options`] for a replica, and [`ApiOnlyOptions`] for the
 //! Kubernetes API alone.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use quilt_kube_api::WebhookAllow;
 use quilt_kube_api::api_only::ApiOnly;
 use quilt_kube_api::authn::external::ExternalLogins;
@@ -18,6 +19,7 @@ use crate::audit;
 use crate::identity::first_start::Ranges;
 use crate::identity::names::{self, host_of};
 use crate::machine::is_foreign;
+use crate::tls::sni::SniFiles;
 use crate::ui_port::UiPort;
 
 /// The functions that run a control plane until it is stopped. The binary passes these functions from the crate
@@ -47,6 +49,7 @@ pub struct Options {
     pub add_on_dir: Option<PathBuf>,
     /// Additional DNS names and IP addresses for the *serving certificate*, which clients of the API see.
     pub names: Vec<String>,
+    pub public: PublicAccess,
     pub kv_api: KvApi,
     /// Bytes of the Raft log to retain for replicas that were offline.
     pub log_keep_bytes: u64,
@@ -57,7 +60,7 @@ pub struct Options {
     pub webhook_allow: Vec<WebhookAllow>,
     /// The networks in which a replica may connect to nodes. If there are none, a new control plane on several hosts
     /// reaches only the nodes of the built-in cluster.
-    pub node_allow: Vec<ipnet::IpNet>,
+    pub node_allow: Vec<IpNet>,
     /// The external services that issue or review tokens.
     pub external: Option<Arc<ExternalLogins>>,
     /// The settings of the audit log. `None` records no requests.
@@ -74,6 +77,29 @@ impl Options {
     pub fn own_names(&self) -> Vec<String> {
         names::configured(self.listen, self.advertise, self.peer_address(), &self.names)
     }
+}
+
+/// How clients reach a replica under a public name.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct PublicAccess {
+    /// Certificate chain and key, PEM, for clients that ask for one of the certificate's DNS names, or for one of the
+    /// names after the colon; repeatable. The files are read again when they change. Pods and nodes keep the control
+    /// plane's own CA.
+    #[arg(long, value_name = "CERT,KEY[:NAME,...]")]
+    pub tls_sni_cert_key: Vec<SniFiles>,
+    /// Address or network of reverse proxies whose header X-Forwarded-For names the client; repeatable.
+    #[arg(long, value_delimiter = ',', value_parser = parse_proxy, value_name = "CIDR")]
+    pub trusted_proxy: Vec<IpNet>,
+    /// Name under which a reverse proxy ends TLS with a certificate of another CA; repeatable. Kubeconfigs and tokens for
+    /// this name rely on the CAs of their host.
+    #[arg(long, value_delimiter = ',', value_parser = names::parse, value_name = "HOST")]
+    pub proxy_name: Vec<String>,
+}
+
+fn parse_proxy(text: &str) -> Result<IpNet, &'static str> {
+    let text = text.trim();
+    let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    network.map_err(|_| "expected an IP address or a network, such as 10.0.0.5 or 10.0.0.0/24")
 }
 
 /// What a replica with an empty log does.

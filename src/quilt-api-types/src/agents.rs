@@ -25,6 +25,15 @@ pub const WAIT_SECS_MAX: u64 = 30;
 /// The maximum of the query parameter `timeout_secs`, which overrides `wait_secs`. Replicas of quiltd 0.3.0 ignore
 /// `timeout_secs`.
 pub const TIMEOUT_SECS_MAX: u64 = 600;
+/// The longest that a poll waits behind a reverse proxy. nginx and most load balancers give up after 60 s.
+pub const PROXIED_WAIT_SECS_MAX: u64 = 45;
+/// The path at which a client behind a reverse proxy upgrades its connection to [`PASSTHROUGH_PROTOCOL`], which is a TLS
+/// connection to the replica itself.
+pub const PASSTHROUGH_PATH: &str = "/api/agent/passthrough";
+pub const PASSTHROUGH_PROTOCOL: &str = "quilt-tls";
+/// The header by which a response to `/readyz` says that the request came through a proxy, and that the replica serves
+/// [`PASSTHROUGH_PATH`].
+pub const PASSTHROUGH_HEADER: &str = "x-quilt-passthrough";
 /// The response header with the id of the control plane that has accepted a node's token. The id changes when the
 /// control plane is restored from a backup.
 pub const CONTROL_PLANE_HEADER: &str = "x-quilt-control-plane";

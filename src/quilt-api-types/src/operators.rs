@@ -114,6 +114,17 @@ pub struct Endpoint {
     pub names: BTreeSet<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vip: Option<Vip>,
+    /// Who serves the certificate for `url`, if that is not a certificate of the control plane's CA.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub public_certificate: Option<PublicCertificate>,
+}
+
+/// `replica` for a name of `--tls-sni-cert-key`, and `proxy` for one of `--proxy-name`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum PublicCertificate {
+    Replica,
+    Proxy,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]

@@ -93,6 +93,8 @@ pub struct About {
     pub commit: Option<String>,
     pub disk_free_percent: Option<u64>,
     pub certificates: Vec<Certificate>,
+    /// Alarms about the certificates of `--tls-sni-cert-key`.
+    pub sni_alarms: Vec<String>,
     pub audit_alarm: Option<String>,
     /// An alarm about the services that users log in with.
     pub login_alarm: Option<String>,

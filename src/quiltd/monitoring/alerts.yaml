@@ -102,7 +102,7 @@ groups:
           runbook: docs/operate/recovery.md#a-clock-is-wrong
 
       - alert: QuiltdCertificateExpiring
-        expr: quiltd_certificate_expiry_seconds{job="quiltd"} < 30 * 86400
+        expr: quiltd_certificate_expiry_seconds{job="quiltd", certificate!~"sni .*"} < 30 * 86400
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -162,6 +162,10 @@ impl Connections {
             }
         };
 
+        Some(self.create(Arc::new(permit)))
+    }
+
+    fn create(self: &Arc<Self>, permit: Arc<OwnedSemaphorePermit>) -> Connection {
         let connection = Connection {
             all: Arc::clone(self),
             closer: Arc::default(),
@@ -172,10 +176,10 @@ impl Connections {
                 idle: None,
                 claims: Vec::new(),
             }),
-            _permit: permit,
+            permit,
         };
         connection.set_idle(&mut connection.activity.lock());
-        Some(connection)
+        connection
     }
 
     /// Logs when the limit is reached, and when connections are below it again.
@@ -205,7 +209,7 @@ pub(crate) struct Connection {
     all: Arc<Connections>,
     closer: Arc<Notify>,
     activity: Mutex<Activity>,
-    _permit: OwnedSemaphorePermit,
+    permit: Arc<OwnedSemaphorePermit>,
 }
 
 struct Activity {
@@ -222,6 +226,12 @@ struct Activity {
 }
 
 impl Connection {
+    /// Creates the connection that runs inside this one. It is limited like a new connection, but shares the slot, as it
+    /// shares the socket.
+    pub(crate) fn create_inner(&self) -> Self {
+        self.all.create(Arc::clone(&self.permit))
+    }
+
     /// Marks the connection as busy until the returned guard is dropped.
     pub(crate) fn request(self: &Arc<Self>) -> InRequest {
         let mut activity = self.activity.lock();

@@ -5,7 +5,8 @@
 //!
 //! The gateway passes TLS on unchanged, and so sees no credential. A client on the host verifies the replica's
 //! certificate for the address `127.0.0.1`, and a client in a pod verifies it for the cluster IP of the API. Both
-//! addresses are in the serving certificates that the control plane issues for itself.
+//! addresses are in the serving certificates that the control plane issues for itself. Where a reverse proxy ends TLS, the
+//! connection goes through it in a [passthrough](super::passthrough).
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,12 +16,13 @@ use std::time::Duration;
 
 use quilt_durable as durable;
 use quilt_streams::relay;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
+use crate::control_plane::passthrough;
 use crate::control_plane::replicas::{ATTEMPT_DELAY, FRESH, PROBE_TIMEOUT, Replica, Replicas, race};
 use crate::error::AgentError;
 use crate::host::identity::DataDirectory;
@@ -36,6 +38,21 @@ const HANDSHAKE: u8 = 22;
 
 /// The header with the name of the gateway, in its response to a request without TLS.
 pub const NAME_HEADER: &str = "x-quilt-gateway";
+
+/// The most bytes that are read while the gateway waits for a replica to answer.
+const FIRST_BYTES_MAX: usize = 256;
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// A connection to a replica that has begun to answer.
+struct Upstream {
+    replica: Arc<Replica>,
+    stream: Box<dyn Stream>,
+    /// The beginning of the answer.
+    first: Vec<u8>,
+}
 
 #[derive(Debug)]
 pub struct Gateway {
@@ -113,10 +130,11 @@ async fn serve(mut client: TcpStream, replicas: Replicas, name: String) {
         }
     };
 
-    let Some((replica, upstream)) = opened else {
+    let Some(Upstream { replica, stream: upstream, first }) = opened else {
         debug!("no replica accepts a connection");
         return;
     };
+    let Ok(()) = client.write_all(&first).await else { return };
 
     let count = |bytes: usize| {
         replica.received.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -152,20 +170,28 @@ async fn read_hello(client: &mut TcpStream, name: &str) -> io::Result<Vec<u8>> {
 
 /// Connects to a replica and sends `hello`. Returns the connection once the replica has begun to answer. A connection
 /// alone proves nothing, because the kernel also accepts it for a process that hangs.
-async fn open(replica: Arc<Replica>, hello: &[u8]) -> Option<(Arc<Replica>, TcpStream)> {
+async fn open(replica: Arc<Replica>, hello: &[u8]) -> Option<Upstream> {
     let opening = async {
-        let mut upstream = replica.connect().await?;
-        upstream.set_nodelay(true)?;
-        upstream.write_all(hello).await?;
-        if upstream.peek(&mut [0]).await? == 0 {
+        let stream = replica.connect().await?;
+        stream.set_nodelay(true)?;
+        let mut stream: Box<dyn Stream> = if replica.needs_passthrough.load(Ordering::Relaxed) {
+            Box::new(Box::pin(passthrough::open(stream, &replica.url)).await?)
+        } else {
+            Box::new(stream)
+        };
+
+        stream.write_all(hello).await?;
+        stream.flush().await?;
+        let mut first = Vec::with_capacity(FIRST_BYTES_MAX);
+        if stream.read_buf(&mut first).await? == 0 {
             Err(io::Error::other("it closed the connection"))
         } else {
-            Ok(upstream)
+            Ok((stream, first))
         }
     };
 
     let opened =
         timeout(replica.scale_timeout(PROBE_TIMEOUT), opening).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    let upstream = opened.inspect_err(|error| replica.mark_failed(&error.to_string())).ok()?;
-    Some((replica, upstream))
+    let (stream, first) = opened.inspect_err(|error| replica.mark_failed(&error.to_string())).ok()?;
+    Some(Upstream { replica, stream, first })
 }

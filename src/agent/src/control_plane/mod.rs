@@ -8,10 +8,14 @@
 //! | [`events`] | sends Kubernetes Events about pods in batches |
 //! | [`gateway`] | forwards the connections of containers to a replica that is ready |
 //! | [`tunnel`] | keeps open the connection through which replicas reach the node |
+//! | [`passthrough`] | carries those connections through a reverse proxy that ends TLS |
+//! | [`roots`] | reads the CAs by which a client verifies the control plane |
 
 pub(crate) mod client;
 pub(crate) mod events;
 pub mod gateway;
+mod passthrough;
 pub mod replicas;
+pub mod roots;
 pub(crate) mod session;
 pub(crate) mod tunnel;

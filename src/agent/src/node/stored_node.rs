@@ -47,7 +47,7 @@ impl StoredNode {
         let data = DataDirectory::without_lock(&options.data_dir);
         let identity = data.identity()?.ok_or("it has not registered")?;
 
-        let authority = Authority::read(&options.ca_file, &data)?;
+        let authority = Authority::read(options.ca_file.as_deref(), &data)?;
         let servers = options.servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
         let control = ControlPlane::new(&servers, &authority.certificates, &data)?;
         Session::new(control, &identity).allocation().await?;

@@ -159,7 +159,7 @@ async fn a_server_with_a_certificate_of_another_ca_is_not_trusted() {
     let plane = FakeControlPlane::start(1).await;
     let other = FakeControlPlane::start(1).await;
     let mut options = plane.options("data");
-    options.ca_file = other.directory.path().join("ca.crt");
+    options.ca_file = Some(other.directory.path().join("ca.crt"));
     options.servers.push(format!("https://{}", other.servers[0].address));
 
     let agent = Agent::start(options);

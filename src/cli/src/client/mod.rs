@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
+use quilt_agent::roots;
 use quilt_api_types::Verbatim;
 use quilt_api_types::status::Status;
 use quilt_host::exit::Hinted;
@@ -47,7 +48,8 @@ pub(crate) struct Connection {
         value_name = "URL"
     )]
     pub(crate) address: Vec<String>,
-    /// CA certificate of the control plane, PEM. Without this flag, the login stored by quiltd login is used.
+    /// CA certificate of the control plane, PEM. Without this flag, the login stored by quiltd login is used, or
+    /// else the CAs of the system or those in `SSL_CERT_FILE`.
     #[arg(long, global = true, env = "QUILTD_CA", value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
     /// File with the API key: the admin key, or for a tenant's clusters a key or token of the tenant.
@@ -79,6 +81,18 @@ impl Connection {
     /// Returns a copy that uses the key in `token_file` for all routes.
     pub(crate) fn with_only_key(&self, token_file: Option<PathBuf>) -> Self {
         Self { token_file, tenant_key_file: None, ..self.clone() }
+    }
+
+    /// Returns the [CA file](roots) by which this command verifies the control plane.
+    pub(crate) fn read_ca(&self) -> anyhow::Result<String> {
+        self.ca.as_deref().map_or_else(|| Ok(roots::SYSTEM_LINE.to_owned()), files::read)
+    }
+
+    /// Returns that file with the control plane's current CAs in it.
+    pub(crate) fn fetch_ca(&self) -> anyhow::Result<String> {
+        let session = Session::open(self, Limit::Total)?;
+        let current = block_on(async { Ok(session.send(&Request::get("/api/admin/ca")).await?.text().await?) })?;
+        Ok(roots::update(&self.read_ca()?, &current))
     }
 
     pub(crate) fn has_admin_key(&self) -> anyhow::Result<bool> {
@@ -186,6 +200,11 @@ fn address(text: &str) -> Result<String, String> {
 pub(crate) fn tls_address(text: &str) -> Result<String, String> {
     let found = address(text).ok().filter(|address| address.starts_with("https://"));
     found.ok_or_else(|| "expected the https URL of a replica, such as https://10.0.0.1:6443".to_owned())
+}
+
+/// Whether the host of a URL is a DNS name, and not an IP address.
+pub(crate) fn has_dns_name(url: &str) -> bool {
+    url.parse::<reqwest::Url>().is_ok_and(|url| url.domain().is_some_and(|name| name != "localhost"))
 }
 
 /// Converts a duration to the whole seconds that requests have. The server refuses one that is too long.

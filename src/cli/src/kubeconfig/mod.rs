@@ -14,7 +14,8 @@ use std::time::Duration;
 use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_api_types::operators::Endpoint;
+use quilt_agent::roots;
+use quilt_api_types::operators::{Endpoint, PublicCertificate};
 use quilt_host::exit::{self, Failure, hinted};
 use quilt_host::output;
 use quilt_host::tls::files;
@@ -24,7 +25,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::client::session::{Limit, Session};
-use crate::client::{Connection, block_on, duration};
+use crate::client::{Connection, block_on, duration, has_dns_name};
 use crate::kubeconfig::text::{Credential, render};
 use crate::{exec_credential, find};
 
@@ -61,7 +62,8 @@ fn loopback(text: &str) -> Result<SocketAddr, String> {
 /// their credential, and no key is needed.
 ///
 /// The kubeconfig's server is the name set with quiltd operator endpoint set, or else the first --address. With
-/// --failover the server is a local proxy, which clients start by themselves.
+/// --failover the server is a local proxy, which clients start by themselves. For a name with a public
+/// certificate, clients use the CAs of their system, unless --ca has the CA of that certificate.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd kubeconfig --ca ca.crt --token-file admin.key > admin.kubeconfig\n  quiltd kubeconfig --failover --ca ca.crt --token-file admin.key > admin.kubeconfig\n  quiltd kubeconfig --failover --ca ca.crt -- kubectl oidc-login get-token --oidc-issuer-url=https://login.example.com --oidc-client-id=kubernetes\n  quiltd kubeconfig --user jane --group dev --ttl 8h --ca ca.crt --token-file admin.key > jane.kubeconfig\n  quiltd kubeconfig --cluster 5f5c6f0e-2f5b-4b61-8d39-a7d2d0f3a111 --ca ca.crt --token-file api.key"
@@ -117,8 +119,8 @@ impl Kubeconfig {
     }
 
     pub(super) fn render(&self) -> anyhow::Result<String> {
-        let Connection { ca, token_file, .. } = &self.connection;
-        let ca = files::read(required(ca.as_deref(), "--ca FILE or QUILTD_CA")?)?;
+        let token_file = &self.connection.token_file;
+        let trusted = self.connection.read_ca()?;
         let token = if self.command.is_empty() {
             Some(files::read(required(token_file.as_deref(), "--token-file FILE or QUILTD_TOKEN_FILE")?)?)
         } else {
@@ -129,6 +131,14 @@ impl Kubeconfig {
             return Err(hinted(error, "use the port of the API, 6443 by default"));
         }
 
+        let (Endpoint { url: shared, public_certificate, .. }, mut addresses) = self.discover()?;
+        if self.user.is_some() && !self.failover && public_certificate == Some(PublicCertificate::Proxy) {
+            let name = shared.unwrap_or_default();
+            let error =
+                Failure::Usage(format!("a proxy ends TLS at {name}, so no client certificate reaches a replica"));
+            return Err(hinted(error, "add --failover, whose connections pass through that proxy"));
+        }
+
         let path = self.cluster_id()?.map(|id| format!("/clusters/{id}")).unwrap_or_default();
         let pair = self.user.as_ref().map(|user| self.certificate(&path, user)).transpose()?;
         let credential = match (self.user.as_deref().zip(pair.as_ref()), &token) {
@@ -137,27 +147,58 @@ impl Kubeconfig {
             (None, None) => Credential::Exec { user: "login", exec: exec(&self.command) },
         };
 
-        let (shared, mut addresses) = self.discover()?;
-        let (server, credential) = if self.failover {
+        let (server, ca, credential) = if self.failover {
             if let Some(shared) = shared
                 && !addresses.contains(&shared)
             {
                 addresses.push(shared);
             }
+            // Clients verify the replicas themselves, while their local proxy also probes the public name.
+            let mut ca = self.add_own_ca(trusted)?;
+            if public_certificate.is_some() && !roots::includes_system(&ca) && !roots::has_other(&ca) {
+                ca = format!("{}\n{}", ca.trim_end(), roots::SYSTEM_LINE);
+            }
             let listen = self.listen.map_or_else(|| exec_credential::proxy_address(&addresses, &ca), Ok)?;
-            (format!("https://{listen}"), self.through_proxy(&credential, &addresses)?)
+            (format!("https://{listen}"), ca, self.through_proxy(&credential, &addresses)?)
         } else {
-            (shared.or_else(|| addresses.into_iter().next()).context("--address URL is required")?, credential)
+            let is_shared = shared.is_some();
+            let server = shared.or_else(|| addresses.into_iter().next()).context("--address URL is required")?;
+            let is_public = public_certificate.is_some()
+                || has_dns_name(&server)
+                    && roots::includes_system(&trusted)
+                    && (!is_shared || self.connection.ca.is_none() && self.connection.address.contains(&server));
+            let ca = match is_public {
+                true if roots::has_other(&trusted) && !roots::includes_system(&trusted) => trusted,
+                true => String::new(),
+                false => self.add_own_ca(trusted)?,
+            };
+            (server, ca, credential)
         };
 
         Ok(render(&[("quilt".to_owned(), format!("{server}{path}"))], &ca, &credential))
     }
 
-    /// Returns the URL of the control plane's shared name, and the URLs of its replicas, beginning with those in
-    /// `--address`.
-    pub(super) fn discover(&self) -> anyhow::Result<(Option<String>, Vec<String>)> {
+    /// Adds the control plane's own CA to a CA file that lacks it.
+    fn add_own_ca(&self, trusted: String) -> anyhow::Result<String> {
+        if roots::has_own(&trusted) {
+            return Ok(trusted);
+        }
+
+        if self.connection.ca.is_none() {
+            let is_plain = self.connection.address.iter().any(|url| url.starts_with("http://"));
+            let error = Failure::Usage("--ca FILE or QUILTD_CA is required: the kubeconfig contains it".into());
+            return if is_plain { Err(error.into()) } else { self.connection.fetch_ca() };
+        }
+
+        // The file may be all that clients need, and the command also works without an answer.
+        let timeout = self.connection.timeout.min(DISCOVERY_TIMEOUT);
+        Ok(Connection { timeout, ..self.connection.clone() }.fetch_ca().unwrap_or(trusted))
+    }
+
+    /// Returns the control plane's shared name, and the URLs of its replicas, beginning with those in `--address`.
+    pub(super) fn discover(&self) -> anyhow::Result<(Endpoint, Vec<String>)> {
         if self.connection.discovery.no_discovery {
-            return Ok((None, self.connection.address.clone()));
+            return Ok((Endpoint::default(), self.connection.address.clone()));
         }
 
         let timeout = self.connection.timeout.min(DISCOVERY_TIMEOUT);
@@ -167,7 +208,7 @@ impl Kubeconfig {
         if let Some(error) = endpoint.as_ref().err().filter(|error| exit::is_temporary(error)) {
             output::note(&format!("warning: {}; using the addresses known so far", exit::first_line(error)));
         }
-        Ok((endpoint.ok().and_then(|endpoint| endpoint.url), session.urls()))
+        Ok((endpoint.unwrap_or_default(), session.urls()))
     }
 
     /// Returns a credential for the same user that runs `quiltd exec-credential`, the plugin that starts the failover

@@ -20,9 +20,13 @@ pub(crate) enum Credential<'a> {
     },
 }
 
-/// A kubeconfig with one user, and a context for each named server. The first one is the current context.
+/// A kubeconfig with one user, and a context for each named server. The first one is the current context. If
+/// `ca_pem` is empty, clients use the CAs of their system.
 pub(crate) fn render(contexts: &[(String, String)], ca_pem: &str, credential: &Credential<'_>) -> String {
-    let ca = STANDARD.encode(ca_pem);
+    let ca = match ca_pem {
+        "" => String::new(),
+        pem => format!("    certificate-authority-data: {}\n", STANDARD.encode(pem)),
+    };
     // Names are quoted for YAML where necessary: a cluster may be called `no` or `2026`, and a user anything.
     let contexts: Vec<_> = contexts.iter().map(|(name, server)| (yaml::text(name), yaml::text(server))).collect();
     let current = contexts.first().map_or("", |(name, _)| name);
@@ -44,9 +48,7 @@ pub(crate) fn render(contexts: &[(String, String)], ca_pem: &str, credential: &C
 
     let clusters: String = contexts
         .iter()
-        .map(|(name, server)| {
-            format!("- name: {name}\n  cluster:\n    server: {server}\n    certificate-authority-data: {ca}\n")
-        })
+        .map(|(name, server)| format!("- name: {name}\n  cluster:\n    server: {server}\n{ca}"))
         .collect();
     let entries: String = contexts
         .iter()

@@ -9,6 +9,7 @@ mod stored;
 use std::path::PathBuf;
 
 use anyhow::Context;
+use quilt_agent::roots;
 use quilt_api_types::admin_keys::{self, CreatedAdminKey};
 
 use self::merge::UserKubeconfig;
@@ -176,14 +177,16 @@ impl Login {
     }
 
     fn check_connection(&self) -> anyhow::Result<Access> {
-        if self.connection.ca.is_none() || self.connection.token_file.is_none() {
+        if self.connection.token_file.is_none() {
             let error = Failure::Usage("--join-file is required, or --address, --ca and --token-file".into());
             return Err(error).hint(Purpose::Login.hint());
         }
 
         self.connection.status()?;
         let session = Session::open(&self.connection, Limit::Total)?;
-        let ca_pem = block_on(async { Ok(session.send(&Request::get("/api/admin/ca")).await?.text().await?) })?;
+        // The request makes the session learn the replicas.
+        let current = block_on(async { Ok(session.send(&Request::get("/api/admin/ca")).await?.text().await?) })?;
+        let ca_pem = roots::update(&self.connection.read_ca()?, &current);
         Ok(Access {
             addresses: session.urls(),
             ca_pem,

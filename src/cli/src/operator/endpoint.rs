@@ -178,7 +178,9 @@ impl Endpoint {
         output.show(&shared, |shared| {
             let url = kubeconfig_url(shared, name);
             let kubeconfigs = url.map(|url| format!("; new kubeconfigs use {url}")).unwrap_or_default();
-            output::line(&format!("{name} is in the certificates of all replicas within seconds{kubeconfigs}"));
+            let public =
+                if url.is_some() && shared.public_certificate.is_some() { ", and its public certificate" } else { "" };
+            output::line(&format!("{name} is in the certificates of all replicas within seconds{kubeconfigs}{public}"));
         })
     }
 

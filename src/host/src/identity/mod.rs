@@ -10,6 +10,7 @@ pub mod owner;
 pub mod renewal;
 pub mod root_key;
 pub mod rotation;
+pub mod stand_in;
 pub mod token;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use quilt_kube_api::control_plane::{Authorities, PemPair};
 use quilt_proto::ReplicaId;
+use rustls::server::ResolvesServerCert;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::TlsAcceptor;
 
@@ -30,7 +32,6 @@ use crate::http::{certificates, private_key};
 use crate::tls::any_client::AnyClient;
 use crate::tls::authority::{Authority, Subject};
 use crate::tls::files::{self, ReplicaFiles};
-use crate::tls::live::LiveCertificate;
 use crate::tls::validity;
 use crate::{output, secret};
 
@@ -245,7 +246,7 @@ fn peer_identity(pair: &PemPair, authority: &str) -> anyhow::Result<quilt_raft::
 }
 
 /// Builds the TLS acceptor of the API listener. Client certificates are optional.
-pub fn acceptor(certificate: Arc<LiveCertificate>) -> TlsAcceptor {
+pub fn acceptor(certificate: Arc<dyn ResolvesServerCert>) -> TlsAcceptor {
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_tls::crypto_provider()));
     let config = config.with_safe_default_protocol_versions().expect("ring supports TLS 1.2 and 1.3");
     let mut config = config.with_client_cert_verifier(Arc::new(AnyClient)).with_cert_resolver(certificate);

@@ -26,6 +26,7 @@ use quilt_raft::{Consistency, Replica, View};
 use super::api_addresses::{self, ApiAddresses};
 use super::names::{self, Wanted};
 use super::rotation::Rotation;
+use super::stand_in::{self, StandIn};
 use super::token::ca_hash;
 use crate::identity::{self, ReplicaIdentity};
 use crate::tls::authority::{Authority, Subject};
@@ -52,13 +53,16 @@ pub struct Renewal {
     /// The names that could not be put into the certificate, as last logged.
     missing: Vec<String>,
     api_addresses: ApiAddresses,
+    /// Set if `serving` is issued in memory, because the file is served only by SNI.
+    stand_in: Option<StandIn>,
 }
 
 impl Renewal {
     /// Whether the control plane's own CA has issued the serving certificate.
     pub fn has_own_certificate(&self) -> bool {
         let serving = files::read(&ReplicaFiles::new(&self.data_dir).serving().0);
-        serving.and_then(|pem| validity::is_issued_by(&pem, &self.serving_ca.get())).unwrap_or(false)
+        let is_own = serving.and_then(|pem| validity::is_issued_by(&pem, &self.serving_ca.get())).unwrap_or(false);
+        is_own || self.stand_in.is_some()
     }
 
     /// Renews the certificates that are due, before the replica serves. They may have expired while it was stopped, and
@@ -79,6 +83,7 @@ impl Renewal {
             own_names,
             missing: Vec::new(),
             api_addresses: ApiAddresses::default(),
+            stand_in: stand_in::find_public_files(&ReplicaFiles::new(data_dir))?.map(|_| StandIn::default()),
         };
 
         if let Err(error) = renewal.check() {
@@ -179,14 +184,18 @@ impl Renewal {
 
         let has_changed = renew(&paths, self.replica.id(), (new_request, &wanted), validity::now(), authorities)?;
         if has_changed {
-            self.serving.replace(&files::read_pair(&paths.serving())?)?;
+            if self.stand_in.is_none() {
+                self.serving.replace(&files::read_pair(&paths.serving())?)?;
+            }
             self.serving_ca.replace(&files::read(&paths.serving_ca())?);
             let peer = identity::peer_identity(&files::read_pair(&paths.peer())?, &files::read(&paths.peer_ca())?)?;
             self.replica.renew_identity(peer)?;
         }
         self.handled = requested_at;
 
-        if is_latest {
+        if let Some((stand_in, (authorities, _))) = self.stand_in.as_mut().zip(authorities) {
+            stand_in.renew(&self.serving, self.replica.id(), &authorities.serving, &wanted)?;
+        } else if is_latest {
             let missing = wanted.missing(&paths)?;
             if !missing.is_empty() && missing != self.missing {
                 let names = missing.join(", ");

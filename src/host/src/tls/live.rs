@@ -26,12 +26,12 @@ impl LiveCertificate {
         Ok(())
     }
 
-    fn current(&self) -> Arc<CertifiedKey> {
+    pub(super) fn current(&self) -> Arc<CertifiedKey> {
         Arc::clone(&self.0.read())
     }
 }
 
-fn certified(pair: &PemPair) -> anyhow::Result<Arc<CertifiedKey>> {
+pub(super) fn certified(pair: &PemPair) -> anyhow::Result<Arc<CertifiedKey>> {
     let provider = quilt_tls::crypto_provider();
     let key = CertifiedKey::from_der(certificates(&pair.certificate)?, private_key(&pair.key)?, &provider);
     key.map(Arc::new).context("the certificate and its key do not match")

@@ -1,10 +1,19 @@
-//! Headers that both the Kubernetes API and the Quilt API, quiltd's own REST API, add to their responses.
+//! Headers that both the Kubernetes API and the Quilt API, quiltd's own REST API, read or add to their responses.
 
-use http::header::WARNING;
-use http::{HeaderMap, HeaderName, HeaderValue, Response};
+use http::header::{FORWARDED, VIA, WARNING};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, Version};
 use quilt_raft::TraceId;
 
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
+/// Whether a request may have come through a reverse proxy. Any client can make this true, so it must grant nothing.
+///
+/// By default nginx adds no header, but it always sends HTTP/1. Agents send HTTP/2 if they reach a replica directly.
+#[must_use]
+pub fn is_proxied(version: Version, headers: &HeaderMap) -> bool {
+    version < Version::HTTP_2 || [FORWARDED_FOR, FORWARDED, VIA].iter().any(|name| headers.contains_key(name))
+}
 
 /// Returns the id that the client has given its request, or else the id that the server has assigned.
 pub fn request_id(headers: &HeaderMap) -> String {

@@ -17,7 +17,7 @@ use crate::outbound::Outbound;
 
 /// Issues a certificate for a single connection. It is signed by the CA of the replicas' serving certificates, which
 /// nodes already trust. If an operator has installed a serving certificate of another CA, nodes trust that CA instead,
-/// so the serving certificate itself is returned.
+/// so the serving certificate itself is returned, provided that it is valid for clients.
 pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn ResolvesClientCert>, Box<dyn Error>> {
     let serving = outbound.reach.agent_credential.as_ref().ok_or("this control plane has no client certificate")?;
     let provider = quilt_tls::crypto_provider();
@@ -39,7 +39,8 @@ pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn Resolv
             chain.push(certificate.clone());
         }
     }
-    if !is_issuer {
+    let is_for_clients = own.extended_key_usage()?.is_none_or(|usage| usage.value.client_auth);
+    if !is_issuer && is_for_clients {
         return Ok(Arc::clone(serving));
     }
 

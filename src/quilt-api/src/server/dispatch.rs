@@ -1,6 +1,7 @@
 //! Calls the handler of each route. A new route needs an arm in `read` (GET), `delete` (DELETE) or `dispatch` (POST,
 //! PUT and PATCH).
 
+use http::request::Parts;
 use quilt_kube_api::http::problem::Problem;
 use quilt_raft::View;
 use serde_json::{Map, Value};
@@ -21,7 +22,8 @@ use crate::{agent, manifests, volume_backups};
 
 impl Quilt {
     /// Executes a GET request.
-    pub(super) async fn read(&self, call: &Call<'_>, route: Route<'_>, query: &str) -> Result<Reply, Problem> {
+    pub(super) async fn read(&self, call: &Call<'_>, route: Route<'_>, parts: &Parts) -> Result<Reply, Problem> {
+        let query = parts.uri.query().unwrap_or_default();
         match route {
             Route::Clusters => clusters::list(call).await,
             Route::Cluster { cluster } => clusters::get(call, cluster).await,
@@ -39,7 +41,7 @@ impl Quilt {
                 volume_backups::listing::show_password(&self.backups, call, cluster, is_admin).await
             }
             Route::Agent { cluster, node, verb: AgentVerb::BackupTasks } => {
-                volume_backups::tasks::list(&self.backups, call, cluster, node, query).await
+                volume_backups::tasks::list(&self.backups, call, cluster, node, parts).await
             }
             Route::Tenants => admin::tenants::list(call).await,
             Route::DeletedClusters => deletion::clusters::list(call).await,
@@ -64,7 +66,7 @@ impl Quilt {
                 verb: verb @ (AgentVerb::Placements | AgentVerb::Revisions | AgentVerb::Network),
             } => {
                 // A wrong credential is reported before a wrong parameter.
-                let wait_secs = match wait_secs(query) {
+                let wait_secs = match wait_secs(parts) {
                     Ok(wait_secs) => wait_secs,
                     Err(problem) => {
                         check_credential(call, &route).await?;

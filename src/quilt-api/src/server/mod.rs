@@ -218,7 +218,7 @@ impl Quilt {
         // the largest handler needs.
         if *method == Method::GET {
             let _seat = permit.begin().await?;
-            return Box::pin(self.read(&call, route, query)).await.map(Reply::into_response);
+            return Box::pin(self.read(&call, route, parts)).await.map(Reply::into_response);
         }
         if *method == Method::DELETE {
             attempts.hold_seat(permit.begin().await?);

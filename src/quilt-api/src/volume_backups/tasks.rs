@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use http::request::Parts;
 use quilt_api_types::volume_backups::{
     BackupTask, BackupTasks, Consistency, Outcome, REQUEST, STATUS, TaskReport, VOLUMES_MAX, Verb, VolumeStatus,
 };
@@ -108,9 +109,10 @@ pub(crate) async fn list(
     call: &Call<'_>,
     cluster: &str,
     node: &str,
-    query: &str,
+    parts: &Parts,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(drop)).await?;
+    let query = parts.uri.query().unwrap_or_default();
     let asked = query_value(query, "volumes").unwrap_or_default().replace("%2C", ",");
     let names: Vec<&str> = asked.split(',').collect();
     if names.len() > VOLUMES_MAX || !names.iter().all(|name| is_segment(name)) {
@@ -118,7 +120,7 @@ pub(crate) async fn list(
         return Err(refuse::invalid("volumes", format!("volumes must have {expected}"), &[&expected], clip(&asked)));
     }
 
-    let wait = wait_secs(query)?;
+    let wait = wait_secs(parts)?;
     let now_ms = call.replica().wall_ms();
     let now = now_ms / 1_000;
 

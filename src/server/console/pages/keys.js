@@ -99,12 +99,17 @@ function openRevoke(tenant, { key_id, name }) {
 }
 
 /**
- * Finds the address and the CA with which other programs reach the API. The page's own origin may be a proxy.
+ * Finds the address and the CA with which other programs reach the API. The page's own origin may be a proxy. There is
+ * no CA for a name with a public certificate.
  * @param {AbortSignal} signal
  */
 async function findServer(signal) {
-  /** @type {[{url?: string}, string]} */
-  const [{ url }, ca] = await Promise.all([request('/api/admin/endpoint'), request('/api/admin/ca')]);
+  /** @type {[{url?: string, public_certificate?: string}, string]} */
+  const [{ url, public_certificate }, own] = await Promise.all([
+    request('/api/admin/endpoint'),
+    request('/api/admin/ca'),
+  ]);
+  const ca = public_certificate ? '' : own;
   const replicas = (await send('/readyz', { signal })).headers.get('X-Quilt-Replicas') ?? '';
   return { ca, server: url ?? /https:\/\/[^\s,]+/.exec(replicas)?.[0] ?? connection.origin };
 }
@@ -137,10 +142,11 @@ export function openKubeconfig({ id, name, tenant_id }) {
       const { server, ca } = await findServer(signal);
       const { api_key, expires_at } = await createKey(tenant_id, keyOf(values));
 
+      const authority = ca ? { 'certificate-authority-data': btoa(ca) } : {};
       const config = {
         apiVersion: 'v1',
         kind: 'Config',
-        clusters: [{ name, cluster: { server: server + clusterPath('', id), 'certificate-authority-data': btoa(ca) } }],
+        clusters: [{ name, cluster: { server: server + clusterPath('', id), ...authority } }],
         users: [{ name, user: { token: api_key } }],
         contexts: [{ name, context: { cluster: name, user: name } }],
         'current-context': name,
@@ -169,7 +175,12 @@ export function openJoinToken({ id, name, tenant_id: tenant }) {
       /** @type {{join_token: string}} */
       const { join_token } = await request(`/api/clusters/${id}/join-tokens`, { method: 'POST', body, tenant });
 
-      const options = flags({ server, cluster: id, 'join-token-file': 'join.token', ca: 'ca.crt' });
+      const options = flags({ server, cluster: id, 'join-token-file': 'join.token', ...(ca ? { ca: 'ca.crt' } : {}) });
+      if (!ca) {
+        return html`${secret('token', join_token)}
+          <p>Save it on the host as <code>join.token</code>, and run:</p>
+          ${command(shell('quiltd', 'agent', ...options))}`;
+      }
       return html`${secret('token', join_token)}
         <p>Save it on the host as <code>join.token</code>, beside <code>ca.crt</code>, and run:</p>
         ${command(shell('quiltd', 'agent', ...options))}

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use quilt_api_types::console::{Origins, Traffic};
 use quilt_api_types::status::About;
+use quilt_host::tls::validity;
 use quilt_kube_api::Api;
 use quilt_raft::ClusterMemory;
 use serde_json::json;
@@ -52,7 +53,8 @@ pub(super) async fn run(
             version: env!("CARGO_PKG_VERSION").to_owned(),
             commit: Some(quilt_host::version::commit().to_owned()),
             disk_free_percent: free_percent.ok().flatten(),
-            certificates: certificates.clone(),
+            certificates: [certificates.clone(), workers.public.sni.list()].concat(),
+            sni_alarms: workers.public.sni.list_alarms(validity::now()),
             audit_alarm: api.options.audit.as_ref().and_then(|audit| audit.alarm()),
             login_alarm: api.options.external.as_ref().and_then(|external| external.alarm()),
             memory_alarms: memory.alarms(),

@@ -54,6 +54,7 @@ mod tests {
             members: vec![(ReplicaId(1), "10.0.0.1:7443".into()), (ReplicaId(2), own.into())],
             start: quilt_host::options::Start::Bootstrap,
             names: Vec::new(),
+            public: quilt_host::options::PublicAccess::default(),
             kv_api: KvApi::Off,
             log_keep_bytes: 1 << 20,
             history_window: quilt_raft::HISTORY_WINDOW_MIN,

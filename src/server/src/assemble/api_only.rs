@@ -62,6 +62,7 @@ async fn serve(options: ApiOnlyOptions) -> anyhow::Result<()> {
         server: Server::new(Arc::clone(&api), Vec::new()),
         kv: None,
         console: None,
+        proxies: Arc::default(),
         replica: replica.clone(),
     };
     let connections =

@@ -9,10 +9,11 @@ use quilt_controllers::Controllers;
 use quilt_host::audit::AuditLog;
 use quilt_host::exit::{Failure, Hinted};
 use quilt_host::identity::renewal::Renewal;
-use quilt_host::identity::{ReplicaIdentity, first_start, root_key};
+use quilt_host::identity::{ReplicaIdentity, first_start, root_key, stand_in};
 use quilt_host::options::{KvApi, Options, Start};
 use quilt_host::signals::termination;
 use quilt_host::tls::files::{self, ReplicaFiles};
+use quilt_host::tls::sni::{ApiCertificates, SniCertificates};
 use quilt_host::{identity, machine};
 use quilt_kube_api::audit::Audit;
 use quilt_kube_api::write::admission::reviewer_of_controller;
@@ -23,6 +24,7 @@ use quilt_storage::{Home, Identity, LogEngine};
 use rustls::client::ResolvesClientCert;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
+use tokio_rustls::TlsAcceptor;
 
 use super::ports::{self, ApiListeners};
 use super::tasks::Tasks;
@@ -35,8 +37,8 @@ use crate::console::{Console, Port};
 use crate::databases::DatabaseMonitor;
 use crate::floating::{FloatingAddress, Serving};
 use crate::kv::{Credentials, Kv};
-use crate::listener::{self, Services};
-use crate::operator::{self, Workers};
+use crate::listener::{self, Proxies, Services};
+use crate::operator::{self, PublicNames, Workers};
 
 /// Deadline of one attempt to create the *first objects* of a new control plane: the tenant and the cluster `default`,
 /// and the first API keys.
@@ -54,6 +56,7 @@ pub(super) async fn serve(
     limits: ConnectionLimits,
 ) -> anyhow::Result<()> {
     let identity = load_identity(options)?;
+    let sni = open_sni_certificates(options)?;
     let audit_log = options.audit.as_ref().map(AuditLog::new).transpose()?;
 
     // The ports are bound first, so that a replica that cannot be reached does not start.
@@ -94,7 +97,7 @@ pub(super) async fn serve(
     let api = Api::new(api_options(options, &renewal, parsers, audit), replica.clone());
     let memory = ClusterMemory::new(memory::limit_bytes(options).unwrap_or(u64::MAX), memory::used_bytes);
     start_controllers(&mut tasks, &api, &memory, reconcilers, renewal.has_own_certificate(), options.history_window);
-    let workers = start_workers(&mut tasks, options, &api, &home, hold);
+    let workers = start_workers(&mut tasks, options, &api, &home, hold, Arc::clone(&sni));
     let databases = start_database_monitor(&mut tasks, &api, &home, Arc::clone(&memory));
 
     let ui_origins = options.ui.as_ref().map(|ui| ui.origins.clone()).unwrap_or_default();
@@ -102,11 +105,12 @@ pub(super) async fn serve(
     tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, databases, workers.clone(), data_dir, ui_origins));
     start_housekeeping(&mut tasks, options, &identity, &api);
 
-    let services = start_services(&mut tasks, options, &identity, &api, &home, workers.clone());
+    let acceptor = identity::acceptor(Arc::new(ApiCertificates { sni, serving: Arc::clone(&renewal.serving) }));
+    let services = start_services(&mut tasks, options, &identity, &api, &home, workers.clone(), acceptor.clone());
     if let Some(listener) = listeners.metrics.take() {
         tasks.spawn_until_stop(operator::metrics::serve(listener, Arc::clone(&api)));
     }
-    start_listeners(&mut tasks, listeners, &renewal, services, limits, Arc::clone(&workers.floating));
+    start_listeners(&mut tasks, listeners, acceptor, services, limits, Arc::clone(&workers.floating));
     tasks.spawn_until_stop(renewal.keep_current());
 
     quilt_host::signals::notify_ready();
@@ -138,6 +142,12 @@ fn load_identity(options: &Options) -> anyhow::Result<ReplicaIdentity> {
     }
 
     identity::load(&options.data_dir, options.id, options.own_names())
+}
+
+fn open_sni_certificates(options: &Options) -> anyhow::Result<Arc<SniCertificates>> {
+    let mut files = options.public.tls_sni_cert_key.clone();
+    files.extend(stand_in::find_public_files(&ReplicaFiles::new(&options.data_dir))?);
+    SniCertificates::open(&files).map(Arc::new)
 }
 
 fn open_data_dir(options: &Options, identity: &ReplicaIdentity) -> anyhow::Result<Home> {
@@ -267,8 +277,18 @@ fn start_controllers(
     tasks.spawn(|stop| scheduler.run(stop));
 }
 
-fn start_workers(tasks: &mut Tasks, options: &Options, api: &Arc<Api>, home: &Home, level_hold: LevelHold) -> Workers {
-    let workers = Workers::new(api, home, options.listen, level_hold);
+fn start_workers(
+    tasks: &mut Tasks,
+    options: &Options,
+    api: &Arc<Api>,
+    home: &Home,
+    level_hold: LevelHold,
+    sni: Arc<SniCertificates>,
+) -> Workers {
+    tasks.spawn_until_stop(Arc::clone(&sni).follow_files());
+    let public = PublicNames { sni, of_proxies: options.public.proxy_name.clone() };
+
+    let workers = Workers::new(api, home, options.listen, level_hold, public);
     tasks.spawn_until_stop(Arc::clone(&workers.backups).run());
     tasks.spawn_until_stop(Arc::clone(&workers.claim_alarm).run(api.replica.clone()));
     tasks.spawn_until_stop(Arc::clone(&workers.root_rotation).run());
@@ -360,6 +380,7 @@ fn start_services(
     api: &Arc<Api>,
     home: &Home,
     workers: Workers,
+    acceptor: TlsAcceptor,
 ) -> Services {
     let volumes: Arc<dyn quilt_api::BackupStore> = VolumeStore::new(api, home.dir());
     tasks.spawn(|stop| quilt_api::sweep_backups(Arc::clone(api), Arc::clone(&volumes), stop));
@@ -382,13 +403,14 @@ fn start_services(
     tasks.spawn_until_stop(Arc::clone(api).end_outdated_console_tokens());
 
     let server = Server::new(Arc::clone(api), vec![Arc::clone(api).console_mount(), quilt]);
-    Services { server, kv, console: Some(console), replica: api.replica.clone() }
+    let proxies = Arc::new(Proxies { trusted: options.public.trusted_proxy.clone(), passthrough: Some(acceptor) });
+    Services { server, kv, console: Some(console), proxies, replica: api.replica.clone() }
 }
 
 fn start_listeners(
     tasks: &mut Tasks,
     listeners: ApiListeners,
-    renewal: &Renewal,
+    acceptor: TlsAcceptor,
     services: Services,
     limits: ConnectionLimits,
     floating: Arc<FloatingAddress>,
@@ -407,7 +429,6 @@ fn start_listeners(
         tasks.spawn_until_stop(ui.follow_certificate());
     }
 
-    let acceptor = identity::acceptor(Arc::clone(&renewal.serving));
     let serving = Serving { tls: acceptor.clone(), services: services.clone(), connections: Arc::clone(&connections) };
     tasks.spawn(|stop| floating.run(serving, stop));
     tasks.spawn_watching(|stopping| listener::serve(listeners.tls, Some(acceptor), services, connections, stopping));

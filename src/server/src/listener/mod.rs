@@ -1,9 +1,11 @@
 //! The API listeners of a replica: TLS, and optionally plain HTTP on loopback.
 //!
 //! Each connection has its own task. The TLS handshake, the first request and the time between requests have deadlines,
-//! so a silent client delays no others. Handlers find the client's certificate in the extensions of a request.
+//! so a silent client delays no others. Handlers find the client's certificate in the extensions of a request,
+//! and there also its address, as `ConnectInfo`. Behind a trusted proxy that is the address that the proxy has named.
 
 mod cork;
+mod proxies;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,9 +17,11 @@ use futures::FutureExt;
 use futures::future::Either;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
+use hyper::upgrade::OnUpgrade;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use parking_lot::Mutex;
 use quilt_kube_api::{Abandoned, HEADER_BYTES_MAX, PeerCertificate, Server};
 use quilt_raft::Replica;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -27,6 +31,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
 use self::cork::Cork;
+pub(crate) use self::proxies::Proxies;
 use crate::connections::{CloseReason, Connection, ConnectionLimits, Connections};
 use crate::console::{Console, Port};
 use crate::header_limit::HeaderLimit;
@@ -60,6 +65,7 @@ pub(crate) struct Services {
     /// `None` unless `--kv-api` is given.
     pub(crate) kv: Option<Kv>,
     pub(crate) console: Option<Console>,
+    pub(crate) proxies: Arc<Proxies>,
     /// The replica. Requests can complete only while it has a leader and contact to a majority.
     pub(crate) replica: Replica,
 }
@@ -76,7 +82,7 @@ impl Services {
     fn handle(
         &self,
         mut request: Request<Incoming>,
-        peer: SocketAddr,
+        client: SocketAddr,
         certificate: &PeerCertificate,
     ) -> impl Future<Output = Result<Response<Body>, Abandoned>> + Send + use<> {
         if let Some(kv) = &self.kv
@@ -85,7 +91,7 @@ impl Services {
             return Either::Left(kv.handle(request).map(Ok));
         }
 
-        request.extensions_mut().insert(ConnectInfo(peer));
+        request.extensions_mut().insert(ConnectInfo(client));
         request.extensions_mut().insert(certificate.clone());
         let server = self.server.clone();
         let request = request.map(Body::new);
@@ -135,31 +141,18 @@ pub(crate) async fn serve(
         let tls = tls.clone();
         let services = services.clone();
         let builder = Arc::clone(&builder);
-        let mut stop = stop.clone();
+        let stop = stop.clone();
         tasks.spawn(async move {
-            let Some(acceptor) = tls else {
-                let client = Client { address: peer, certificate: PeerCertificate::default(), http2: false };
-                return serve_stream(&builder, stream, services, client, connection, stop).await;
+            let passthrough = match tls {
+                Some(acceptor) => serve_tls(&builder, acceptor, stream, services, peer, connection, stop.clone()).await,
+                None => {
+                    let client = Client { address: peer, certificate: PeerCertificate::default(), http2: false };
+                    serve_stream(&builder, stream, services, client, connection, stop.clone()).await
+                }
             };
-
-            // The handshake and its stream are boxed. This task lives as long as the connection, and would otherwise
-            // always have room for both.
-            let accepted = Box::pin(async move { acceptor.accept(stream).await.map(Box::new) });
-            let handshake = tokio::select! {
-                result = tokio::time::timeout(connection.limits().handshake, accepted) => result,
-                _ = connection.must_close() => return,
-                () = stopped(&mut stop) => return,
-            };
-            let Ok(Ok(stream)) = handshake else { return };
-
-            let session = stream.get_ref().1;
-            let http2 = session.alpn_protocol() == Some(b"h2");
-            let certificate = PeerCertificate::from_chain(
-                session.peer_certificates().unwrap_or_default(),
-                services.server.api().options.client_ca.as_deref(),
-            );
-            let client = Client { address: peer, certificate, http2 };
-            serve_stream(&builder, stream, services, client, connection, stop).await;
+            if let Some(passthrough) = passthrough {
+                Box::pin(passthrough.serve(&builder, stop)).await;
+            }
         });
     }
 
@@ -217,6 +210,62 @@ struct Client {
     http2: bool,
 }
 
+/// A connection whose client has asked to continue with TLS to this replica, inside of it. See [`proxies`].
+struct Passthrough {
+    upgrade: OnUpgrade,
+    client: SocketAddr,
+    outer: Arc<Connection>,
+    services: Services,
+}
+
+impl Passthrough {
+    async fn serve(self: Box<Self>, builder: &Builder<TokioExecutor>, stop: watch::Receiver<bool>) {
+        let Self { upgrade, client, outer, services } = *self;
+        let Some(acceptor) = services.proxies.passthrough.clone() else { return };
+        let Ok(stream) = upgrade.await else { return };
+
+        // From now on the inner connection has the deadlines and counts as idle or busy. Its end closes both.
+        outer.request().keep_busy();
+        let connection = outer.create_inner();
+
+        // No proxy sees the requests inside, so their headers are the client's own.
+        let services = Services { proxies: Arc::default(), ..services };
+        serve_tls(builder, acceptor, TokioIo::new(stream), services, client, connection, stop).await;
+    }
+}
+
+async fn serve_tls<S>(
+    builder: &Builder<TokioExecutor>,
+    acceptor: TlsAcceptor,
+    stream: S,
+    services: Services,
+    address: SocketAddr,
+    connection: Connection,
+    mut stop: watch::Receiver<bool>,
+) -> Option<Box<Passthrough>>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    // The handshake and its stream are boxed. This task lives as long as the connection, and would otherwise always
+    // have room for both.
+    let accepted = Box::pin(async move { acceptor.accept(stream).await.map(Box::new) });
+    let handshake = tokio::select! {
+        result = tokio::time::timeout(connection.limits().handshake, accepted) => result,
+        _ = connection.must_close() => return None,
+        () = stopped(&mut stop) => return None,
+    };
+    let stream = handshake.ok()?.ok()?;
+
+    let session = stream.get_ref().1;
+    let http2 = session.alpn_protocol() == Some(b"h2");
+    let certificate = PeerCertificate::from_chain(
+        session.peer_certificates().unwrap_or_default(),
+        services.server.api().options.client_ca.as_deref(),
+    );
+    serve_stream(builder, stream, services, Client { address, certificate, http2 }, connection, stop).await
+}
+
+/// Serves the requests of a connection until it ends, or becomes a passthrough.
 async fn serve_stream<S>(
     builder: &Builder<TokioExecutor>,
     stream: S,
@@ -224,7 +273,8 @@ async fn serve_stream<S>(
     client: Client,
     connection: Connection,
     mut stop: watch::Receiver<bool>,
-) where
+) -> Option<Box<Passthrough>>
+where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let Client { address: peer, certificate, http2 } = client;
@@ -239,14 +289,28 @@ async fn serve_stream<S>(
 
     let extension = connection.create_extension();
     let closer = connection.create_closer();
+    let passthrough = Arc::new(Mutex::new(None));
+    let asked = Arc::clone(&passthrough);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(extension.clone());
         request.extensions_mut().insert(closer.clone());
         let guard = requests.request();
-        let handled = services.handle(request, peer, &certificate);
-        handled.map(|result| {
-            result.map(|response| {
-                if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let client = services.proxies.find_client(peer, request.headers());
+        let arrival = services.proxies.classify(&request);
+
+        let is_passthrough = services.proxies.is_passthrough(&request);
+        let handled = if is_passthrough {
+            let upgrade = hyper::upgrade::on(&mut request);
+            let outer = Arc::clone(&requests);
+            *asked.lock() = Some(Box::new(Passthrough { upgrade, client, outer, services: services.clone() }));
+            Either::Left(async { Ok(proxies::accept_passthrough()) })
+        } else {
+            Either::Right(services.handle(request, client, &certificate))
+        };
+        handled.map(move |result| {
+            result.map(|mut response| {
+                arrival.adapt(&mut response);
+                if response.status() == StatusCode::SWITCHING_PROTOCOLS && !is_passthrough {
                     guard.keep_busy();
                 }
                 response.map(|body| ResponseBody::new(body, guard))
@@ -261,23 +325,24 @@ async fn serve_stream<S>(
             if let Err(error) = result {
                 tracing::debug!(%peer, %error, "connection ended");
             }
-            return;
+            return passthrough.lock().take();
         }
         reason = connection.must_close() => reason,
         () = stopped(&mut stop) => CloseReason::Shutdown,
         () = contact_lost => CloseReason::Shutdown,
     };
     if reason == CloseReason::Replaced {
-        return;
+        return None;
     }
 
     // Sends GOAWAY to an HTTP/2 client, and completes the requests that it has sent before.
     served.connection().graceful_shutdown();
     while tokio::time::timeout(CLOSE_TIMEOUT, stream.drive(&mut served)).await.is_err() {
         if !connection.is_busy() {
-            return;
+            break;
         }
     }
+    None
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ impl Fixture {
         );
 
         let connections = Connections::new(limits, replica.pools());
-        let services = Services { server, kv: None, console: None, replica };
+        let services = Services { server, kv: None, console: None, proxies: Arc::default(), replica };
         Self { services, connections, finish, stop: watch::Sender::new(false) }
     }
 

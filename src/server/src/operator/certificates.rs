@@ -7,9 +7,10 @@ use axum::http::HeaderMap;
 use quilt_api_types::operators::Revoked;
 use quilt_api_types::service::{SUCCESS, Success};
 use quilt_api_types::status::{Certificate, Status};
-use quilt_host::identity::rotation;
+use quilt_host::identity::{rotation, stand_in};
 use quilt_host::tls::files::{self, ReplicaFiles};
 use quilt_host::tls::reported::{outdated, reported};
+use quilt_host::tls::sni;
 use quilt_host::tls::validity::{self, Validity};
 use quilt_kube_api::control_plane::{AgentsWithout, Authorities, agents_without};
 use quilt_raft::ReadError;
@@ -26,7 +27,10 @@ pub(crate) fn read_certificates(data_dir: &std::path::Path) -> Vec<Certificate> 
     let authorities = [("serving CA", paths.serving_ca()), ("peer CA", paths.peer_ca())];
     let leaves = [("serving", paths.serving().0, paths.serving_ca()), ("peer", paths.peer().0, paths.peer_ca())];
 
-    let leaves = leaves.into_iter().filter_map(|(name, file, authority)| {
+    // A serving certificate that is served only by SNI is listed with the others of its kind.
+    let is_public = stand_in::find_public_files(&paths).is_ok_and(|found| found.is_some());
+    let leaves = leaves.into_iter().filter(|(name, ..)| !is_public || *name != "serving");
+    let leaves = leaves.filter_map(|(name, file, authority)| {
         let pem = files::read(&file).ok()?;
         let is_renewed = validity::is_issued_by(&pem, &files::read(&authority).ok()?).ok()?;
         describe_certificate(name, &pem, is_renewed)
@@ -50,7 +54,8 @@ pub(super) fn alarms(status: &Status, now: u64) -> Vec<String> {
     let mut alarms = Vec::new();
     for (id, Certificate { name, expires_at, renewed_from, .. }) in reported(status) {
         let days = Validity { expires_at }.days_left(now);
-        if days > DAYS_LEFT_MIN {
+        // A replica raises the alarms for its SNI certificates itself, because they may live for only a few days.
+        if days > DAYS_LEFT_MIN || name.starts_with(sni::NAME_PREFIX) {
             continue;
         }
 

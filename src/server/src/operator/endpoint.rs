@@ -4,13 +4,15 @@
 //! shared name that kubeconfigs use. The *floating address* is a virtual IP (VIP) that one replica holds at a time.
 
 use std::net::SocketAddrV4;
+use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
-use quilt_api_types::operators::{Endpoint, NewName, NewVip, Vip};
+use quilt_api_types::operators::{Endpoint, NewName, NewVip, PublicCertificate, Vip};
 use quilt_host::identity::names;
 use quilt_host::tls::files::ReplicaFiles;
+use quilt_host::tls::sni::SniCertificates;
 use quilt_kube_api::control_plane::{Roster, SharedNames};
 
 use super::Operator;
@@ -22,6 +24,22 @@ const NAMES_MAX: usize = 64;
 /// The port of the endpoint if this replica does not know its own address.
 const DEFAULT_PORT: u16 = 6443;
 
+/// The names under which clients get another certificate than the serving certificate.
+pub(crate) struct PublicNames {
+    pub(crate) sni: Arc<SniCertificates>,
+    /// The names of `--proxy-name`.
+    pub(crate) of_proxies: Vec<String>,
+}
+
+impl PublicNames {
+    fn find(&self, name: &str) -> Option<PublicCertificate> {
+        if self.of_proxies.iter().any(|pattern| quilt_host::tls::sni::matches(pattern, name)) {
+            return Some(PublicCertificate::Proxy);
+        }
+        self.sni.has_name(name).then_some(PublicCertificate::Replica)
+    }
+}
+
 /// Shows the shared names. This needs no credentials: tenants write kubeconfigs too, and every client sees the names in
 /// the certificate.
 pub(super) async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Endpoint>, Refusal> {
@@ -31,7 +49,7 @@ pub(super) async fn show(State(operator): State<Operator>, headers: HeaderMap) -
     let view = if is_admin && replica.is_led() { operator.viewer(&headers).await?.0 } else { replica.own_view() };
     let shared = operator.shared_names(&view)?;
 
-    let mut document = document(&shared);
+    let mut document = operator.describe(&shared);
     if is_admin && let Some(address) = shared.floating {
         document.vip = Some(operator.workers.floating.describe(address).await);
     }
@@ -62,7 +80,7 @@ pub(super) async fn add(
     };
 
     let shared = operator.change_shared_names(add).await?;
-    if shared.names.contains(&name) { Ok(document(&shared)) } else { Err(too_many_names()) }
+    if shared.names.contains(&name) { Ok(operator.describe(&shared)) } else { Err(too_many_names()) }
 }
 
 /// Sets the floating address. It does not become the endpoint, because clients cannot use it before a replica holds it.
@@ -95,7 +113,7 @@ pub(super) async fn set_vip(
         let hint = format!("remove it first: quiltd operator endpoint remove {stored}");
         return Err(Refusal::conflict(format!("{stored} is the floating address already"), hint));
     }
-    Ok(document(&shared))
+    Ok(operator.describe(&shared))
 }
 
 fn too_many_names() -> Refusal {
@@ -117,7 +135,7 @@ pub(super) async fn remove(
         shared.endpoint.take_if(|(endpoint, _)| *endpoint == name);
         shared.floating.take_if(|address| address.ip().to_string() == name);
     };
-    Ok(document(&operator.change_shared_names(remove).await?))
+    Ok(operator.describe(&operator.change_shared_names(remove).await?))
 }
 
 impl Operator {
@@ -125,6 +143,13 @@ impl Operator {
     /// gave this replica.
     pub(super) fn shared_names(&self, view: &quilt_raft::View) -> Result<SharedNames, Refusal> {
         Roster::shared_names(view)?.map_or_else(|| self.first_names(), Ok)
+    }
+
+    fn describe(&self, shared: &SharedNames) -> Json<Endpoint> {
+        let endpoint = shared.endpoint.as_ref().map(|(name, _)| name.clone());
+        let public_certificate = endpoint.as_deref().and_then(|name| self.workers.public.find(name));
+        let vip = shared.floating.map(|address| Vip { ip: address.ip().to_string(), ..Vip::default() });
+        Json(Endpoint { url: shared.url(), endpoint, names: shared.names.clone(), vip, public_certificate })
     }
 
     fn first_names(&self) -> Result<SharedNames, Refusal> {
@@ -139,10 +164,4 @@ impl Operator {
 
 fn parse_name(name: &str) -> Result<String, Refusal> {
     names::parse(name).map_err(|why| Refusal::invalid(format!("invalid name {name:?}"), why))
-}
-
-fn document(shared: &SharedNames) -> Json<Endpoint> {
-    let endpoint = shared.endpoint.as_ref().map(|(name, _)| name.clone());
-    let vip = shared.floating.map(|address| Vip { ip: address.ip().to_string(), ..Vip::default() });
-    Json(Endpoint { url: shared.url(), endpoint, names: shared.names.clone(), vip })
 }

@@ -30,6 +30,7 @@ use quilt_kube_api::control_plane::Roster;
 use quilt_raft::LevelHold;
 use quilt_storage::{Home, Snapshots};
 
+pub(crate) use self::endpoint::PublicNames;
 use crate::backup::Backups;
 use crate::backup::claims::ClaimAlarm;
 use crate::floating::FloatingAddress;
@@ -45,11 +46,18 @@ pub(crate) struct Workers {
     pub(crate) root_rotation: Arc<RootRotation>,
     pub(crate) floating: Arc<FloatingAddress>,
     pub(crate) restarts: Arc<restart::Restarts>,
+    pub(crate) public: Arc<PublicNames>,
 }
 
 impl Workers {
     /// `listen` is the address of the API.
-    pub(crate) fn new(api: &Arc<Api>, home: &Home, listen: SocketAddr, level_hold: LevelHold) -> Self {
+    pub(crate) fn new(
+        api: &Arc<Api>,
+        home: &Home,
+        listen: SocketAddr,
+        level_hold: LevelHold,
+        public: PublicNames,
+    ) -> Self {
         let backups = Backups::new(api, home);
         Self {
             restarts: restart::Restarts::new(api, home, Arc::clone(&backups), level_hold),
@@ -57,6 +65,7 @@ impl Workers {
             claim_alarm: Arc::default(),
             root_rotation: RootRotation::new(api, home.dir()),
             floating: FloatingAddress::new(api, listen),
+            public: Arc::new(public),
         }
     }
 }

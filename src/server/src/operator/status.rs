@@ -161,6 +161,7 @@ pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'stati
             own(contact == Contact::Held && !silent.is_empty(), degraded).into_iter().chain(unready).collect(),
         ),
         ("certificate", certificates::alarms(document, validity::now())),
+        ("sni_certificate", of_members(|about| &about.sni_alarms)),
         ("audit", of_members(|about| about.audit_alarm.as_slice())),
         ("login", of_members(|about| about.login_alarm.as_slice())),
         ("backup", of_members(|about| about.backups.as_ref().map_or(&[], |backups| backups.alarm.as_slice()))),

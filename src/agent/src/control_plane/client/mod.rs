@@ -160,7 +160,7 @@ pub(crate) struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// Trusts only the certificates in `authority`, and not those of the system.
+    /// Trusts only the certificates in `authority`.
     pub(crate) fn new(
         servers: &[Url],
         authority: &[CertificateDer<'static>],

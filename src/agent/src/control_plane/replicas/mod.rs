@@ -280,6 +280,12 @@ impl Replicas {
         };
         PROXY.note_success(response.url());
 
+        // The error page of a proxy lacks the header, and says nothing about the replicas behind it.
+        let is_proxied = response.headers().contains_key(quilt_api_types::agents::PASSTHROUGH_HEADER);
+        if is_proxied || !response.status().is_server_error() {
+            replica.needs_passthrough.store(is_proxied, std::sync::atomic::Ordering::Relaxed);
+        }
+
         // The body must be read, so that the connection can be used again.
         let body = response.chunk().await.ok().flatten().unwrap_or_default();
         if response.status().is_server_error() {

@@ -1,7 +1,7 @@
 //! [`Replica`]: one address of the control plane, and what a client knows about its health.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -35,6 +35,8 @@ pub struct Replica {
     /// Whether the user has named the replica. Otherwise it was learned from another replica.
     pub is_given: bool,
     health: Mutex<Health>,
+    /// Whether the last probe has found a reverse proxy at this address.
+    pub(crate) needs_passthrough: AtomicBool,
     /// The bytes that connections have received from the replica. While this count grows, the replica is known not to
     /// hang.
     pub(crate) received: AtomicU64,
@@ -56,6 +58,7 @@ impl Replica {
             url,
             is_given,
             health,
+            needs_passthrough: AtomicBool::new(false),
             received: AtomicU64::new(0),
             downloads: LastProgress::default(),
             round_trip: Mutex::default(),

@@ -182,7 +182,8 @@ pub(super) const WAIT: Parameter = Parameter {
 
 pub(super) const TIMEOUT: Parameter = Parameter {
     name: "timeout_secs",
-    about: "Takes the place of `wait_secs`, and may be longer. Replicas of quiltd 0.3.0 ignore it.",
+    about: "Takes the place of `wait_secs`, and may be longer, but at most 45 s are waited over HTTP/1 or behind a proxy. \
+            Replicas of quiltd 0.3.0 ignore it.",
     is_required: false,
     schema: || json!({"type": "integer", "minimum": 0, "maximum": TIMEOUT_SECS_MAX}),
 };

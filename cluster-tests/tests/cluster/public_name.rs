@@ -1,0 +1,189 @@
+//! Tests a control plane under a public name: with a certificate that the replicas choose by SNI, and behind Debian's
+//! nginx.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::cli::Cli;
+use cluster_tests::cluster::{Cluster, Shape};
+use cluster_tests::hosts::Hosts;
+use cluster_tests::kubectl::Kubectl;
+use cluster_tests::wait::until;
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
+
+pub(crate) const PAGE: &str = "docs/operate/public-name.md";
+
+/// Prepares what the page assumes: a public CA that all hosts trust, its certificate, the names, and a running nginx.
+/// Host 4 cannot connect to the replicas. The certificates `first` and `second` are only for servers.
+const PREPARE: &str = r#"key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -config /dev/null'
+    openssl req -x509 $key -subj '/CN=Public Root' -addext basicConstraints=critical,CA:true \
+        -keyout public.key -out public.crt -days 90
+    for name in first second; do
+        openssl req -x509 $key -subj /CN=$name -CA public.crt -CAkey public.key -keyout $name.key -out $name.crt -days 90 \
+            -addext 'subjectAltName=DNS:*.example.org' -addext extendedKeyUsage=serverAuth
+    done
+    mkdir -p /etc/letsencrypt/live/example.org
+    cp first.crt /etc/letsencrypt/live/example.org/fullchain.pem
+    cp first.key /etc/letsencrypt/live/example.org/privkey.pem
+
+    trust='mkdir -p /etc/ssl/certs; cat > /etc/ssl/certs/ca-certificates.crt
+        printf "10.0.0.1 direct.example.org\n10.0.0.5 api.example.org\n" >> /etc/hosts'
+    sh -c "$trust" < public.crt
+    ssh 10.0.0.4 "$trust" < public.crt
+    ssh -n 10.0.0.4 'nft "add table ip site; add chain ip site out { type filter hook output priority 0; }
+        add rule ip site out ip daddr 10.0.0.1-10.0.0.3 tcp dport 6443 drop"
+        mkdir -p /etc/quiltd/agent.d
+        echo "mirrors: {docker.io: {endpoint: [\"http://10.0.0.254:5000\"]}}" > /etc/quiltd/registries.yaml
+        echo "registries-file: /etc/quiltd/registries.yaml" > /etc/quiltd/agent.d/registries.yaml'
+    ssh 10.0.0.5 'mkdir -p /etc/nginx/conf.d /var/lib/nginx; cat > /etc/nginx/nginx.conf; nginx &> /dev/null' <<'END'
+user root;
+error_log /var/log/nginx-error.log warn;
+events {}
+http { access_log /var/log/nginx-access.log; include /etc/nginx/conf.d/*.conf; }
+END
+    for n in 1 2 3; do
+        ssh 10.0.0.$n 'mkdir -p /etc/quiltd; echo "audit-policy-file: audit.yaml" > /etc/quiltd/config.yaml
+            cat > /etc/quiltd/audit.yaml' <<< '{apiVersion: audit.k8s.io/v1, kind: Policy,
+            rules: [{level: Metadata, resources: [{resources: [configmaps]}]}]}'
+    done"#;
+
+/// What holds after the page, each with the script that shows it.
+const CHECKS: [(&str, &str); 8] = [
+    (
+        "an agent without --ca and with only the name serves logs, and trusts the control plane's CA",
+        r#"quiltd cluster join-token default -o 'jsonpath={.join_token}' | ssh 10.0.0.4 'cat > join.token
+            touch none.yaml
+            setsid quiltd agent --config none.yaml --server https://api.example.org --cluster default --name bare \
+                --join-token-file join.token --data-dir bare &> /var/log/bare.log < /dev/null &'
+        kubectl wait --for=create node/bare --timeout=2m
+        kubectl run hello --image none --overrides '{"spec": {"nodeName": "bare"}}' --command -- sh -c 'echo hi; sleep 999'
+        kubectl wait --for=condition=Ready pod/hello --timeout=2m
+        until kubectl --kubeconfig public.kubeconfig logs hello | grep -x hi; do sleep 0.2; done
+        until quiltd operator certs list -o 'jsonpath={.agents.without}' | grep -x 0; do sleep 0.2; done"#,
+    ),
+    (
+        "SPDY passes",
+        "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false kubectl --kubeconfig public.kubeconfig exec web -- true",
+    ),
+    (
+        "a large body passes, and a watch is not held back",
+        r#"head -c 1000000 /dev/zero > large
+        kubectl --kubeconfig public.kubeconfig create configmap large --from-file large
+        api() { curl -fsSN -H "Authorization: Bearer $(cat cp/admin.key)" "$@"; }
+        grep -m 1 ADDED < <(api 'https://api.example.org/api/v1/namespaces?watch&fieldSelector=metadata.name=default')"#,
+    ),
+    (
+        "the audit log has the address of the client, whatever the client claims",
+        r#"for server in api.example.org direct.example.org:6443; do
+            curl -sS -H "Authorization: Bearer $(cat cp/admin.key)" -H 'X-Forwarded-For: 192.0.2.1' \
+                "https://$server/api/v1/namespaces/default/configmaps/asked"
+        done
+        sources() { for n in 1 2 3; do ssh -n 10.0.0.$n cat /var/lib/quiltd/audit/audit.log; done |
+            jq -r 'select(.objectRef.name == "asked" and .stage == "ResponseComplete") | .sourceIPs[]'; }
+        until [ "$(sources | wc -l)" = 2 ]; do sleep 0.2; done
+        [ "$(sources | sort -u)" = 10.0.0.254 ]"#,
+    ),
+    (
+        "a certificate that would end at the proxy is refused",
+        "! quiltd kubeconfig --user joe 2> refusal; grep 'add --failover' refusal",
+    ),
+    (
+        "a login token works on a host that reaches only the proxy",
+        "quiltd setup token login | ssh 10.0.0.4 'quiltd login --join-file - && quiltd tenant list && kubectl get nodes'",
+    ),
+    (
+        "SSL_CERT_FILE takes the place of the system's CAs",
+        "unset QUILTD_CA
+        SSL_CERT_FILE=public.crt quiltd tenant list --address direct.example.org --no-discovery
+        if SSL_CERT_FILE=second.crt quiltd tenant list --address direct.example.org --no-discovery; then exit 1; fi",
+    ),
+    (
+        "half of a renewal raises an alarm, and the whole one is served",
+        r#"serves() { curl -sv https://direct.example.org:6443/readyz 2>&1 | grep "subject: CN=$1"; }
+        scp second.crt 10.0.0.1:/etc/quiltd/fullchain.pem
+        until { quiltd status || true; } 2>&1 | grep 'replica 1: .* do not match'; do sleep 0.2; done
+        serves first
+        scp second.key 10.0.0.1:/etc/quiltd/privkey.pem
+        until serves second; do sleep 0.2; done"#,
+    ),
+];
+
+/// Removes the page's timeout, and waits until nginx has ended an idle poll in one way or another.
+const IDLE: &str = r#"sed -i /proxy_read_timeout/d /etc/nginx/conf.d/quiltd.conf
+    kill "$(cat /run/nginx.pid)"
+    while [ -e /run/nginx.pid ]; do sleep 0.1; done
+    rm /var/log/nginx-*.log
+    nginx &> /dev/null
+    until grep -E 'timeout_secs=300[^"]*" (304|504)' /var/log/nginx-access.log; do sleep 1; done
+    ! grep -E 'timed out|disabled' /var/log/nginx-error.log"#;
+
+async fn follow_page(hosts: &Hosts) -> Result<()> {
+    hosts.run(PREPARE).await?;
+    hosts.follow_page("docs/start/provisioning.md").await?;
+    hosts.follow_page(PAGE).await
+}
+
+async fn add_logs(hosts: &Hosts, result: Result<()>) -> Result<()> {
+    match result {
+        Ok(()) => Ok(()),
+        Err(error) => Err(error.context(hosts.logs(25).await)),
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root, nodes"]
+async fn the_page_works() -> Result<()> {
+    let hosts = Hosts::start(5).await?;
+    let checked = async {
+        follow_page(&hosts).await?;
+        for (claim, script) in CHECKS {
+            hosts.run(script).await.context(claim)?;
+        }
+        Ok(())
+    };
+    add_logs(&hosts, checked.await).await
+}
+
+#[tokio::test]
+#[ignore = "takes minutes; needs root, nodes"]
+async fn idle_agents_survive_the_timeout_of_nginx() -> Result<()> {
+    let hosts = Hosts::start(5).await?;
+    let checked = async {
+        follow_page(&hosts).await?;
+        hosts.run_on(5, IDLE).await.map(drop)
+    };
+    add_logs(&hosts, checked.await).await
+}
+
+/// A `serving.crt` like that of a public CA is served only for its name. The clients and the agent of this test connect
+/// to an address and know only the control plane's CA, as Pods do.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
+async fn a_serving_certificate_only_for_servers_leaves_nodes_their_ca() -> Result<()> {
+    let mut cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
+    let kubectl = Kubectl::new(&cluster)?;
+    kubectl.run(&["run", "p", "--image=none", "--command", "--", "/bin/sh", "-c", "echo hello; sleep 1000"]).await?;
+
+    let mut params = CertificateParams::new(["api.example.org".to_owned()])?;
+    params.distinguished_name.push(DnType::CommonName, "public");
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let key = KeyPair::generate()?;
+
+    cluster.kill(1).await?;
+    let tls = cluster.replica(1)?.data_dir.join("tls");
+    fs::write(tls.join("serving.crt"), params.self_signed(&key)?.pem())?;
+    fs::write(tls.join("serving.key"), key.serialize_pem())?;
+    cluster.recover(&[1]).await?;
+
+    until("the log", || async {
+        let log = kubectl.run(&["logs", "p"]).await?;
+        ensure!(log.trim() == "hello", "{log}");
+        Ok(())
+    })
+    .await?;
+    let listed = Cli::of(&cluster, 1)?.run("operator certs list").await?;
+    ensure!(listed.contains("sni api.example.org"), "{listed}");
+
+    cluster.passed();
+    Ok(())
+}
