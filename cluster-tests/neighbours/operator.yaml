@@ -15,6 +15,7 @@
     GET /api/admin/debug/log
     GET /api/admin/deleted-tenants
     DELETE /api/admin/endpoint/names/{name}
+    GET /api/admin/hosts
     GET /api/admin/keys
     DELETE /api/admin/keys/{id}
     GET /api/admin/limits
@@ -51,6 +52,8 @@
     POST /api/admin/clusters/{cluster}/volume-backups/undelete
     POST /api/admin/endpoint/names
     PUT /api/admin/endpoint/vip
+    POST /api/admin/hosts
+    POST /api/admin/hosts/join
     POST /api/admin/keys
     POST /api/admin/leader
     PATCH /api/admin/limits

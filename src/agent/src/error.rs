@@ -70,6 +70,9 @@ impl AgentError {
     pub fn hint(&self) -> Option<&str> {
         match self {
             Self::Host { cure, .. } => Some(cure),
+            Self::Listen { source, .. } if source.kind() == std::io::ErrorKind::AddrNotAvailable => Some(
+                "give --node-ip an address that ip address shows on this host; an address behind NAT belongs in --node-external-ip",
+            ),
             Self::JoinTokenMissing => {
                 Some("create one with quiltd cluster join-token, and pass its file with --join-token-file")
             }

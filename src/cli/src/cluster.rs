@@ -49,7 +49,7 @@ enum ClusterVerb {
         /// IP range of the cluster's pods.
         #[arg(long, value_name = "CIDR")]
         pod_cidr: String,
-        /// IP range of the cluster's Services; 10.96.0.0/12 by default.
+        /// IP range of the cluster's Services; 10.96.0.0/12 by default, or another range if --pod-cidr overlaps that.
         #[arg(long, value_name = "CIDR")]
         service_cidr: Option<String>,
         /// Prefix length of the part of --pod-cidr that each node gets.
@@ -250,6 +250,10 @@ impl Cluster {
                     "warning: {pods} overlaps the range of Services, {services}, so a Pod and a Service may get one \
                      address; create the cluster with another --pod-cidr or --service-cidr"
                 ));
+            }
+
+            if let Some(warning) = crate::server::ranges::describe_small_range(pods, created.node_cidr_prefix) {
+                output::note(&format!("warning: {warning}"));
             }
 
             let mut replicas =

@@ -12,6 +12,9 @@ pub(crate) struct Confirm {
 }
 
 impl Confirm {
+    /// For a question that the user has answered already.
+    pub(crate) const GIVEN: Self = Self { yes: true };
+
     pub(crate) const fn is_given(self) -> bool {
         self.yes
     }

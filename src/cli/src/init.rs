@@ -14,7 +14,7 @@ use quilt_proto::ReplicaId;
 use crate::client::API_PORT;
 use crate::kubeconfig::text::{self, Credential};
 use crate::server::member;
-use crate::server::ranges::RangeFlags;
+use crate::server::ranges::{RangeFlags, warn_of_small_range};
 
 /// The systemd unit that runs a replica, configured by the `server.env` in its data directory.
 pub(super) const UNIT: &str = include_str!("../../quiltd/systemd/init.service");
@@ -46,7 +46,7 @@ pub(crate) struct Init {
 impl Init {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         self.check()?;
-        self.ranges.read()?;
+        warn_of_small_range(self.ranges.read()?);
 
         let path = |name: &str| self.out.join(name);
         files::private_dir(&self.out)?;

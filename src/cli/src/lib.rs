@@ -28,6 +28,7 @@ mod find;
 mod follow;
 mod format;
 mod history;
+mod host;
 mod image;
 mod init;
 mod kubeconfig;
@@ -105,6 +106,7 @@ enum Command {
     Status(status::Status),
     Tenant(tenant::Tenant),
     Cluster(cluster::Cluster),
+    Host(host::Host),
     Node(node::Node),
     Workload(workload::Workload),
     Placement(placement::Placement),
@@ -242,6 +244,7 @@ fn dispatch(cli: Cli, matches: &ArgMatches, servers: Servers) -> anyhow::Result<
         Command::Status(command) => command.run(),
         Command::Tenant(command) => command.run(),
         Command::Cluster(command) => command.run(),
+        Command::Host(command) => command.run(),
         Command::Node(command) => command.run(),
         Command::Workload(command) => command.run(),
         Command::Placement(command) => command.run(),

@@ -243,6 +243,9 @@ impl Server {
         super::start_service(directives)?;
         let ranges = self.ranges.read()?;
         let owner = self.owner("quiltd token create")?;
+        if owner.is_none() {
+            ranges::warn_of_small_range(ranges);
+        }
 
         let id = ReplicaId(self.id.unwrap_or_else(|| owner.as_ref().map_or(1, |owner| owner.replica.0)));
         let joined = owner.as_ref().and_then(|owner| owner.joined.as_ref());

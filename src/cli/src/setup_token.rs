@@ -160,6 +160,11 @@ impl SetupToken {
     }
 }
 
+/// Returns the host of a URL, unless it is a name.
+pub(crate) fn ip_of(url: &str) -> Option<std::net::IpAddr> {
+    reqwest::Url::parse(url).ok()?.host_str()?.trim_matches(['[', ']']).parse().ok()
+}
+
 fn check_clock(url: &str, response: &reqwest::Response) {
     let date = response.headers().get("date").and_then(|date| jiff::fmt::rfc2822::parse(date.to_str().ok()?).ok());
     let secs = date.map_or(0, |date| date.timestamp().as_second().abs_diff(jiff::Timestamp::now().as_second()));
@@ -187,6 +192,9 @@ pub(crate) struct NewSetupToken {
     /// For a login token: how long the admin key that quiltd login gets is valid; without a limit by default.
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     key_ttl: Option<Duration>,
+    /// For a server token: the host whose replica joins with it.
+    #[arg(skip)]
+    host: Option<String>,
 }
 
 impl NewSetupToken {
@@ -196,7 +204,12 @@ impl NewSetupToken {
     }
 
     pub(crate) const fn new(purpose: Purpose, uses: Option<u32>) -> Self {
-        Self { purpose, ttl: Duration::from_secs(3_600), uses, cluster: None, view: false, key_ttl: None }
+        Self { purpose, ttl: Duration::from_secs(3_600), uses, cluster: None, view: false, key_ttl: None, host: None }
+    }
+
+    /// Returns a token for one replica. With the name of a `host`, that replica stays a learner until it is promoted.
+    pub(crate) fn for_replica_of(host: Option<String>) -> Self {
+        Self { host, ..Self::new(Purpose::Server, None) }
     }
 
     pub(crate) fn request(&self, connection: &Connection) -> anyhow::Result<SetupToken> {
@@ -229,7 +242,11 @@ impl NewSetupToken {
         let mut pod_cidr = None;
         let secret = match self.purpose {
             Purpose::Server => {
-                let body = NewReplicaToken { ttl_secs: Some(self.ttl.as_secs()), max_uses: Some(uses.into()) };
+                let body = NewReplicaToken {
+                    ttl_secs: Some(self.ttl.as_secs()),
+                    max_uses: Some(uses.into()),
+                    host: self.host.clone(),
+                };
                 session.request::<CreatedReplicaToken>(&Method::POST, "/api/admin/replica-tokens", &body).await?.token
             }
             Purpose::Agent => {
@@ -270,7 +287,10 @@ impl NewSetupToken {
         addresses.retain(|url| url.starts_with("https://"));
 
         // Loopback addresses are of no use to another host, and stay only if there are no others.
-        let is_local = |url: &String| ["//127.0.0.1:", "//localhost:", "//[::1]:"].iter().any(|it| url.contains(it));
+        let is_local = |url: &String| {
+            let host = reqwest::Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_owned));
+            matches!(host.as_deref(), Some("127.0.0.1" | "localhost" | "[::1]"))
+        };
         if !addresses.iter().all(is_local) {
             addresses.retain(|url| !is_local(url));
         }

@@ -68,7 +68,7 @@ impl Token {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         match &self.verb {
             TokenVerb::Create { ttl, uses, output } => {
-                let body = NewReplicaToken { ttl_secs: Some(ttl.as_secs()), max_uses: Some(*uses) };
+                let body = NewReplicaToken { ttl_secs: Some(ttl.as_secs()), max_uses: Some(*uses), host: None };
                 let created: Verbatim<CreatedReplicaToken> = self.connection.request(&Method::POST, TOKENS, &body)?;
                 // Only the token is printed, so that it can be redirected to a file.
                 output.show(&created, |created| output::line(&created.token))

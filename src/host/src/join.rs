@@ -16,13 +16,23 @@ use crate::exit::{Failure, Hinted, hinted};
 use crate::identity::token::{ReplicaToken, ca_hash};
 use crate::identity::{Membership, names};
 use crate::tls::files::{self, ReplicaFiles};
-use crate::{http, identity, output};
+use crate::{http, identity, output, secret};
 
 /// The header with the *feature level* that a new replica supports, a number that says which features replicas may
 /// write to their data.
 ///
 /// It is not a field of the body, because earlier releases of quiltd refuse unknown fields.
 pub const FEATURE_LEVEL: &str = "quilt-feature-level";
+
+/// The beginning of a secret from [`derive_leave_secret`].
+pub const LEAVE_SECRET_PREFIX: &str = "qx_";
+
+/// Returns the secret with which root on a replica's host makes that replica leave the control plane, without an admin
+/// key. It is derived from the replica's private key, and only that replica accepts it.
+pub fn derive_leave_secret(data_dir: &Path) -> anyhow::Result<String> {
+    let key = files::read(&ReplicaFiles::new(data_dir).peer().1)?;
+    Ok(format!("{LEAVE_SECRET_PREFIX}{}", secret::sha256_hex(&format!("quiltd leave\n{key}"))))
+}
 
 #[derive(Debug)]
 pub struct Joining {

@@ -18,6 +18,7 @@ pub mod clusters;
 pub mod console;
 pub mod dns;
 pub mod history;
+pub mod hosts;
 pub mod keys;
 pub mod manifests;
 pub mod network;

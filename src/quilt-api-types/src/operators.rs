@@ -51,6 +51,10 @@ pub struct Transferred {
 pub struct NewReplicaToken {
     pub ttl_secs: Option<u64>,
     pub max_uses: Option<u64>,
+    /// The name of a host. A replica that joins with the token becomes a part of that host, and stays a learner until
+    /// it is promoted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
 }
 
 /// A replica token as it is stored and listed, without its secret.

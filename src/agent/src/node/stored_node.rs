@@ -13,6 +13,7 @@ use crate::options::AgentOptions;
 
 #[derive(Debug)]
 pub struct StoredNode {
+    pub id: String,
     pub name: String,
     pub cluster: String,
     /// Whether the node's runtime is `cri`.
@@ -27,7 +28,12 @@ impl StoredNode {
     pub fn read(data_dir: &Path) -> Result<Option<Self>, AgentError> {
         let has_containers = CriRecord::read(data_dir)?.is_some();
         let identity = DataDirectory::without_lock(data_dir).identity()?;
-        Ok(identity.map(|identity| Self { name: identity.name, cluster: identity.cluster, has_containers }))
+        Ok(identity.map(|identity| Self {
+            id: identity.node_id,
+            name: identity.name,
+            cluster: identity.cluster,
+            has_containers,
+        }))
     }
 
     /// Checks that the options do not rename the node.

@@ -127,6 +127,12 @@ impl Login {
         Ok(login)
     }
 
+    /// Asks now what [`Self::log_in`] would ask, for a command that must not fail at its end.
+    pub(crate) fn confirm_early(&self, ca_pem: &str) -> anyhow::Result<()> {
+        let context = stored::current_context().unwrap_or_else(|| stored::FIRST_CONTEXT.to_owned());
+        self.confirm_replacement(&context, &UserKubeconfig::open(self.kubeconfig.clone())?, ca_pem)
+    }
+
     /// Asks before the key of another control plane is overwritten.
     fn confirm_replacement(&self, context: &str, kubeconfig: &UserKubeconfig, ca_pem: &str) -> anyhow::Result<()> {
         let is_other = match StoredLogin::read(context)? {

@@ -14,7 +14,7 @@ mod keys;
 mod limits;
 mod log_level;
 mod new_directory;
-mod raft;
+pub(crate) mod raft;
 mod recover;
 mod restart;
 mod restore;

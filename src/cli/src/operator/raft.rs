@@ -106,7 +106,7 @@ struct Consent {
 }
 
 /// How long the leader may take for a membership change.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Raft {
     pub(crate) fn run(self) -> anyhow::Result<()> {
@@ -166,11 +166,7 @@ impl Raft {
         output::note(&effect(&status, id, verb));
 
         if consent.dry_run {
-            if count_tolerated_failures(&status, Some(id)).is_none() {
-                let reason = format!("without replica {id}, the voters that serve would be no majority");
-                return Err(hinted(Failure::Refused(reason), "see the other voters with quiltd status"));
-            }
-            return Ok(());
+            return check_majority_without(&status, id);
         }
         if !consent.yes {
             prompt("continue?", || {
@@ -183,8 +179,17 @@ impl Raft {
     }
 }
 
+/// Refuses to take the vote from replica `id` if the other voters that serve would be no majority.
+pub(crate) fn check_majority_without(status: &Status, id: u64) -> anyhow::Result<()> {
+    if count_tolerated_failures(status, Some(id)).is_some() {
+        return Ok(());
+    }
+    let reason = format!("without replica {id}, the voters that serve would be no majority");
+    Err(hinted(Failure::Refused(reason), "see the other voters with quiltd status"))
+}
+
 /// Describes what it does to the quorum if replica `id` loses its vote.
-fn effect(status: &Status, id: u64, verb: &str) -> String {
+pub(crate) fn effect(status: &Status, id: u64, verb: &str) -> String {
     let voters = status.members.iter().filter(|replica| replica.voter).count();
     match status.members.iter().find(|replica| replica.id == id) {
         Some(replica) if replica.voter => {

@@ -6,14 +6,14 @@
 //! directory, if the host has joined before.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quilt_agent::{AgentOptions, RuntimeKind, StoredNode};
 use quilt_host::config::host_path;
 use quilt_host::exit::{Failure, Hinted, agent_error, hinted};
 use quilt_host::tls::files;
-use quilt_host::{http, output};
+use quilt_host::{http, machine, output};
 
 use super::draft::Draft;
 use super::service::{Service, write_shared};
@@ -40,7 +40,7 @@ pub(super) fn set_up(
 ) -> anyhow::Result<()> {
     let node = StoredNode::read(draft.settings.data_dir()).map_err(agent_error)?;
     let ca_file = host_path("/etc/quiltd/agent-ca.crt");
-    let token_file = host_path("/etc/quiltd/agent-join.token");
+    let token_file = token_file();
     let one = |path: &Path| vec![path.display().to_string()];
     let pod_cidr = if node.is_none() { token.as_ref().and_then(|token| token.pod_cidr.clone()) } else { None };
 
@@ -123,6 +123,11 @@ pub(super) fn set_up(
     Ok(())
 }
 
+/// Returns the file that has the join token until the node has joined.
+pub(super) fn token_file() -> PathBuf {
+    host_path("/etc/quiltd/agent-join.token")
+}
+
 pub(super) fn set_defaults(draft: &mut Draft, node: Option<&StoredNode>) -> anyhow::Result<()> {
     if node.is_none_or(|node| node.has_containers) {
         draft.set_default("runtime", "cri")?;
@@ -131,8 +136,13 @@ pub(super) fn set_defaults(draft: &mut Draft, node: Option<&StoredNode>) -> anyh
     draft.set_default("kubelet-port", "10250")
 }
 
-/// Checks that the agent's ports are free, unless the agent itself runs and holds them.
+/// Checks that the host has the node's address, and that the agent's ports are free unless the agent itself runs and
+/// holds them.
 pub(super) fn check_ports(service: &Service, draft: &Draft, agent: &AgentOptions) -> anyhow::Result<()> {
+    if let Some(address) = agent.address.filter(|address| machine::is_foreign(*address)) {
+        return Err(Failure::Usage(format!("this host does not have the address {address} of --node-ip")))
+            .hint("choose one that ip address shows; an address behind NAT belongs in --node-external-ip");
+    }
     if service.is_running() {
         return Ok(());
     }

@@ -11,6 +11,7 @@ use quilt_raft::{DISK_RESERVE_BYTES, disk_reserve};
 
 use super::service::run;
 use crate::client::{block_on, parse_listen};
+use crate::server::ranges::warn_of_small_range;
 
 /// The free space below which setup warns: the Raft log and the *reserve*, the space that a replica keeps free, would
 /// leave little room for objects.
@@ -29,7 +30,11 @@ pub(super) fn check_ports(settings: &Settings) -> anyhow::Result<()> {
 
 pub(super) fn check_port(key: &str, address: SocketAddr) -> anyhow::Result<()> {
     TcpListener::bind(address).map(drop).map_err(|error| {
-        let hint = format!("choose another --{key}, or see what has the port: ss -ltnp sport = {}", address.port());
+        let hint = if error.kind() == std::io::ErrorKind::AddrNotAvailable {
+            format!("give --{key} an address that ip address shows on this host")
+        } else {
+            format!("choose another --{key}, or see what has the port: ss -ltnp sport = {}", address.port())
+        };
         hinted(Failure::Refused(format!("cannot listen on {address}: {error}")), hint)
     })
 }
@@ -65,6 +70,7 @@ pub(super) fn check_time_server() {
 /// If a range that the user has chosen contains one, it is refused. A default range only gets a warning, because the
 /// replica itself works with any range.
 pub(super) fn check_ranges(ranges: Ranges) -> anyhow::Result<()> {
+    warn_of_small_range(ranges);
     for ((flag, range), given) in ranges.or_defaults().into_iter().zip([ranges.pods, ranges.services]) {
         let routes = block_on(async { Ok(quilt_agent::list_routes_into(range.to_string().parse()?).await) })?;
         let Some((route, _)) = routes.first() else { continue };

@@ -124,6 +124,11 @@ impl Draft {
         self.own.get(key) != self.stored.get(key)
     }
 
+    /// Returns the value that an earlier setup has stored.
+    pub(super) fn stored_value(&self, key: &str) -> Option<&str> {
+        self.stored.get(key)?.first().map(String::as_str)
+    }
+
     /// Sets a key unless some source of settings has set it.
     pub(super) fn set_default(&mut self, key: &str, value: &str) -> anyhow::Result<()> {
         let is_unset = self.settings.all.iter().any(|it| it.key() == key && it.source == Source::Default);

@@ -1,5 +1,6 @@
 //! `quiltd setup host`: sets up a replica, a node and a login on one host. The command can be repeated, since each step
-//! detects what an earlier run has done.
+//! detects what an earlier run has done. This file makes the checks, and starts a host whose replica is the first or a
+//! member already. `join` has the steps of any other host.
 //!
 //! The two *roles* are the replica (`quiltd server`) and the node (`quiltd agent`). A *login* is the stored addresses,
 //! CA and API key with which the command line reaches a control plane. A *setup token* is the line that
@@ -7,21 +8,32 @@
 
 use anyhow::Context;
 use clap::ArgMatches;
+use clap::parser::ValueSource;
 use quilt_agent::{RuntimeKind, StoredNode};
+use quilt_api_types::hosts::HostParts;
+use quilt_api_types::status::Status;
 use quilt_host::config::Role;
-use quilt_host::exit::{self, Failure, Hinted, agent_error};
+use quilt_host::exit::{self, Failure, Hinted, agent_error, hinted};
 use quilt_host::identity::owner::Owner;
 use quilt_host::tls::files;
-use quilt_host::{http, machine, output};
-use quilt_values::{condition, field, well_known};
+use quilt_host::{machine, output};
+use quilt_kube_api::control_plane::HOST_LABEL;
+use quilt_values::{condition, field};
 use reqwest::Method;
 use serde_json::Value;
 
 use super::draft::Draft;
+use super::join::Join;
+use super::journal::{self, Journal, Stage};
+use super::keys::{self, Admission, Keys, Validity, has_ca};
+use super::leave::{self, Leave};
+use super::server::{Arrival, Rights};
 use super::service::Service;
-use super::{Options, agent, checks, packages, server};
+use super::{Options, addresses, agent, checks, packages, server};
 use crate::client::{Connection, DEFAULT_ADDRESS};
-use crate::login::{Login, StoredLogin};
+use crate::confirm::Confirm;
+use crate::host::parts::{self, NODES};
+use crate::login::Login;
 use crate::setup_token::{NewSetupToken, Purpose, SetupToken};
 use crate::{Command, config};
 
@@ -31,9 +43,6 @@ const OMITTED: [&str; 9] =
     ["data_dir", "name", "metrics_listen", "id", "initial_cluster", "server", "cluster", "ca", "join_token_file"];
 /// The resources that are reserved for the replica, and that Pods cannot request.
 const RESERVED: &str = "memory=256Mi";
-/// The label of a node on a replica's host. k3s sets it too, and Helm charts select such nodes by it.
-const ROLE_LABEL: &str = "node-role.kubernetes.io/control-plane";
-const NODES: &str = "/api/v1/nodes";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Host {
@@ -75,6 +84,66 @@ impl Host {
 
     fn run_steps(&self, matches: &ArgMatches) -> anyhow::Result<()> {
         let options = &self.options;
+        let mut roles = self.open_roles(matches)?;
+        let token = options.read_token(Purpose::Host)?;
+        let unfinished = match Journal::read()? {
+            Some(Journal { stage: Stage::Leaving, .. }) | None => None,
+            Some(_) if options.dry_run => {
+                output::line("would finish the join that an earlier command has begun");
+                return Ok(());
+            }
+            Some(Journal { stage: Stage::TakingBack(before), addresses }) => {
+                output::note("taking back the join that has failed before");
+                Leave::take_back(before, addresses)?;
+                if token.is_none() {
+                    return Err(require_token());
+                }
+                None
+            }
+            Some(Journal { stage: Stage::Joining(before), addresses }) => Some((before, addresses)),
+        };
+
+        let admission = token.map(|token| anyhow::Ok(Admission { reached: token.reach()?, token })).transpose()?;
+        let is_first = admission.is_none() && unfinished.is_none();
+        let arrival = if is_first { Arrival::Other } else { Arrival::Joining };
+        let is_replica = Owner::read(roles.replica_draft.settings.data_dir(), !is_first)?.is_some();
+
+        // The replica of an existing host changes its addresses only on request.
+        if !is_replica || matches.value_source("address") == Some(ValueSource::CommandLine) {
+            addresses::follow_node_ip(&mut roles.replica_draft, &roles.node_draft)?;
+        }
+        let confirm = self.check_host(&mut roles, admission.as_ref(), arrival)?;
+        if unfinished.is_none() {
+            server::check(&roles.replica, &roles.replica_draft, arrival)?;
+        }
+
+        let mut connection = match (unfinished, admission) {
+            (Some((before, addresses)), admission) => Join::resume(&roles, admission, before, addresses)?.run()?,
+            (None, Some(admission)) if !is_replica => {
+                let url = admission.reached.url.clone();
+                let join = Join::check(&roles, admission)?;
+                if options.dry_run {
+                    return roles.print_plan(Some(&url));
+                }
+                join.run()?
+            }
+            (None, _) if options.dry_run => return roles.print_plan(None),
+            (None, admission) => roles.start(admission.as_ref())?,
+        };
+
+        addresses::append(&mut connection.address, addresses::local_url(&roles.replica_draft.settings)?);
+        Login::of_host(connection, confirm).log_in(None)?;
+
+        self.print_next_steps(&roles.read_parts()?.name);
+        if is_first {
+            output::note(
+                "to add a host, give the output of quiltd setup token host to: quiltd setup host --join-file -",
+            );
+        }
+        Ok(())
+    }
+
+    fn open_roles(&self, matches: &ArgMatches) -> anyhow::Result<Roles<'_>> {
         let replica = Service::open(Role::Server)?;
         let node = Service::open(Role::Agent)?;
         let mut replica_draft = Draft::open(Role::Server, matches)?;
@@ -85,82 +154,47 @@ impl Host {
         if let Some(name) = &self.node_name {
             node_draft.set("name", vec![name.clone()])?;
         }
+
         replica.check_unit()?;
         node.check_unit()?;
         config::parse(&replica_draft.settings)?.check()?;
+        Ok(Roles { replica, node, replica_draft, node_draft, options: &self.options, rights: self.allow_vip.into() })
+    }
 
-        let token = options.read_token(Purpose::Host)?;
-        let is_replica = Owner::read(replica_draft.settings.data_dir(), token.is_some())?.is_some();
+    /// Checks the node and the login against this host and the control plane. Returns whether the user has agreed to
+    /// replace the login.
+    fn check_host(
+        &self,
+        roles: &mut Roles<'_>,
+        admission: Option<&Admission>,
+        arrival: Arrival,
+    ) -> anyhow::Result<Confirm> {
+        let Roles { node, replica_draft, node_draft, .. } = roles;
+        let is_replica = Owner::read(replica_draft.settings.data_dir(), arrival == Arrival::Joining)?.is_some();
         let stored = StoredNode::read(node_draft.settings.data_dir()).map_err(agent_error)?;
-        let own = server::own_login(&replica_draft.settings)?;
-        let ca_pem = match &token {
-            Some(token) => token.reach()?.ca_pem,
-            None => files::read(&own.ca).unwrap_or_default(),
+        let ca_pem = match admission {
+            Some(admission) => admission.reached.ca_pem.clone(),
+            None if arrival == Arrival::Joining => files::read(&journal::ca_file())?,
+            None => files::read(&server::own_login(&replica_draft.settings)?.ca).unwrap_or_default(),
         };
         check_control_plane(
             &ca_pem,
-            is_replica.then_some(&replica_draft),
-            stored.as_ref().map(|stored| (stored, &node_draft)),
+            is_replica.then_some(&*replica_draft),
+            stored.as_ref().map(|stored| (stored, &*node_draft)),
         )?;
 
         // The node is checked first, because it may conflict with the Pod address range, which cannot be changed once
         // the replica runs.
-        let runtime = self.check_node(&node, &mut node_draft, stored.as_ref())?;
+        let runtime = self.check_node(node, node_draft, stored.as_ref())?;
         if runtime == RuntimeKind::Cri && stored.is_none() && !is_replica {
-            check_pod_network(token.as_ref(), &replica_draft)?;
+            check_pod_network(admission.map(|admission| &admission.token), replica_draft)?;
         }
 
-        if options.dry_run {
-            server::start(&replica, &replica_draft, options, self.allow_vip, token.as_ref())?;
-            node_draft.print();
-            output::line("would start the service quiltd-agent, and log in");
-            return Ok(());
+        if self.options.dry_run {
+            return Ok(self.options.confirm);
         }
-
-        let is_first = token.is_none();
-        let known =
-            StoredLogin::choose(None)?.filter(|login| has_ca(&login.ca, &ca_pem)).map(|login| login.connection());
-        let connection = if let Some(token) = token {
-            let login = Login::of_host(Connection::new(Vec::new(), None, None), options.confirm)
-                .log_in(Some((token, Purpose::Host)));
-            // If the login fails, fall back to a stored login that works, because an earlier run may have used the
-            // token up.
-            let connection = match login {
-                Ok(login) => login.connection(),
-                Err(error) => known.filter(|it| it.status().is_ok()).ok_or(error)?,
-            };
-
-            if stored.is_none() {
-                check_node_name(&connection, &node_draft)?;
-            }
-            let token =
-                if is_replica { None } else { Some(NewSetupToken::new(Purpose::Server, None).request(&connection)?) };
-            server::start(&replica, &replica_draft, options, self.allow_vip, token.as_ref())?;
-            connection
-        } else {
-            server::start(&replica, &replica_draft, options, self.allow_vip, None)?;
-            known.unwrap_or_else(|| own.connection())
-        };
-
-        let connection = self.refresh_login(&replica, connection)?;
-        let data_dir = node_draft.settings.data_dir().to_owned();
-        check_membership(&connection, &replica_draft)?;
-
-        // Create a join token even if this host is a node already, because that node may have been deleted from the
-        // cluster meanwhile.
-        let agent_token = NewSetupToken::new(Purpose::Agent, None).request(&connection)?;
-        agent::set_up(&node, node_draft, options, Some(agent_token))?;
-        let name = StoredNode::read(&data_dir).map_err(agent_error)?.context("the node was removed again")?.name;
-        node.wait("the node to be ready", options.wait_timeout, || label_ready_node(&connection, &name))?;
-
-        packages::check_kubectl(options);
-        output::line(&format!("node {name} is ready; try: kubectl get nodes"));
-        if is_first {
-            output::note(
-                "to add a host, give the output of quiltd setup token host to: quiltd setup host --join-file -",
-            );
-        }
-        Ok(())
+        Login::of_host(Connection::new(Vec::new(), None, None), self.options.confirm).confirm_early(&ca_pem)?;
+        Ok(Confirm::GIVEN)
     }
 
     /// Completes the settings of the agent, and checks them and this host.
@@ -193,23 +227,111 @@ impl Host {
         Ok(agent.runtime)
     }
 
-    /// Stores the login with the addresses of all replicas, once they answer.
-    fn refresh_login(&self, replica: &Service, connection: Connection) -> anyhow::Result<Connection> {
-        let answer =
-            replica.wait("the control plane to answer", self.options.wait_timeout, || match connection.status() {
-                Err(error) if exit::is_temporary(&error) => Err(error),
-                answer => Ok(answer),
-            })?;
-
-        let refuse = |error| {
-            Failure::Usage(format!(
-                "--join-file is required, since this host has no valid key: {}",
-                exit::first_line(&error)
-            ))
-        };
-        answer.map_err(refuse).hint(Purpose::Host.hint())?;
-        Ok(Login::of_host(connection, self.options.confirm).log_in(None)?.connection())
+    fn print_next_steps(&self, name: &str) {
+        let command = if packages::check_kubectl(&self.options) { "kubectl get nodes" } else { "quiltd node list" };
+        // The login is root's. Root writes nothing into the home of another user, who controls every path in there.
+        match std::env::var_os("SUDO_USER").filter(|user| !user.is_empty() && user != "root") {
+            Some(user) => output::line(&format!(
+                "node {name} is ready; log in as {} with: sudo quiltd setup token login | quiltd login --join-file -\n\
+                 then try: {command}",
+                user.display()
+            )),
+            None => output::line(&format!("node {name} is ready; try: {command}")),
+        }
     }
+}
+
+/// The two services of a host, with the settings that they are about to get.
+pub(super) struct Roles<'a> {
+    pub(super) replica: Service,
+    node: Service,
+    pub(super) replica_draft: Draft,
+    node_draft: Draft,
+    pub(super) options: &'a Options,
+    pub(super) rights: Rights,
+}
+
+impl Roles<'_> {
+    /// Returns the name and the address of this host, with the replica and the node that are on its disk.
+    pub(super) fn read_parts(&self) -> anyhow::Result<HostParts> {
+        let settings = &self.replica_draft.settings;
+        let owner = Owner::read(settings.data_dir(), true)?;
+        let stored = StoredNode::read(self.node_draft.settings.data_dir()).map_err(agent_error)?;
+
+        let given = self.node_draft.settings.value("name").or_else(|| Some(&stored.as_ref()?.name));
+        let name = given.map(str::to_owned).or_else(|| Some(machine::hostname()?.to_lowercase()));
+        Ok(HostParts {
+            name: name.ok_or_else(|| Failure::Usage("--node-name is required on a host without a hostname".into()))?,
+            address: addresses::peer_address(settings, owner.as_ref())?,
+            replica: owner.map(|owner| owner.replica.0),
+            node_id: stored.map(|node| node.id),
+            keys: Vec::new(),
+        })
+    }
+
+    fn print_plan(&self, join_url: Option<&str>) -> anyhow::Result<()> {
+        server::print_plan(&self.replica_draft, join_url)?;
+        self.node_draft.print();
+        output::line("would start the service quiltd-agent, and log in");
+        Ok(())
+    }
+
+    /// Starts a host that begins a control plane, or whose replica is a member already. Returns a connection with the key
+    /// for root's login.
+    fn start(&self, admission: Option<&Admission>) -> anyhow::Result<Connection> {
+        let settings = &self.replica_draft.settings;
+        let own = server::own_login(settings)?;
+        let find_keys = |urls: &[String]| Keys::find(urls, &own.ca, settings.data_dir());
+
+        if let Some(admission) = admission {
+            let known = find_keys(&admission.token.addresses)?;
+            let parts =
+                HostParts { keys: known.iter().flat_map(|keys| keys.own.clone()).collect(), ..self.read_parts()? };
+            let validity = admission.check(&parts)?;
+            match known {
+                Some(_) => {}
+                None if validity == Validity::UsedUp => return Err(keys::refuse_used_token()),
+                None => admission.get_key(&parts)?,
+            }
+        }
+        server::launch(&self.replica, &self.replica_draft, self.options, self.rights, Arrival::Other)?;
+
+        let login = keys::find_login(&files::read(&own.ca)?);
+        let known = login.as_ref().map(|login| &login.addresses).or_else(|| Some(&admission?.token.addresses));
+        let mut urls = known.unwrap_or(&own.addresses).clone();
+        addresses::append(&mut urls, addresses::local_url(settings)?);
+        let found = self.replica.wait("the control plane to answer", self.options.wait_timeout, || find_keys(&urls))?;
+        let mut keys = found.ok_or_else(require_token)?;
+
+        let status = keys.connection.status()?;
+        check_membership(&status, &self.replica_draft)?;
+        if status.members.len() == 1 {
+            addresses::replace_former(&mut keys.connection.address, addresses::own_url(settings)?);
+        }
+        self.start_node(&keys)?;
+
+        // A key that root has logged in with stays root's key.
+        let with_login = login.map(|login| keys.connection.with_only_key(Some(login.token_file)));
+        Ok(with_login.filter(|connection| connection.status().is_ok()).unwrap_or(keys.connection))
+    }
+
+    /// Starts the agent, waits until its node is ready, and records the parts of this host.
+    pub(super) fn start_node(&self, keys: &Keys) -> anyhow::Result<()> {
+        // Create a join token even if this host is a node already, because that node may have been deleted from the
+        // cluster meanwhile.
+        let mut token = NewSetupToken::new(Purpose::Agent, None).request(&keys.connection)?;
+        addresses::append(&mut token.addresses, addresses::local_url(&self.replica_draft.settings)?);
+        agent::set_up(&self.node, self.node_draft.clone(), self.options, Some(token))?;
+
+        let parts = self.read_parts()?;
+        let id = parts.node_id.as_deref().context("the node was removed again")?;
+        keys.record(&parts)?;
+        self.node.wait("the node to be ready", self.options.wait_timeout, || label_ready_node(&keys.connection, id))
+    }
+}
+
+pub(super) fn require_token() -> anyhow::Error {
+    hinted(Failure::Usage("--join-file is required, since this host has no valid key".into()), Purpose::Host.hint())
 }
 
 fn check_pod_network(token: Option<&SetupToken>, replica: &Draft) -> anyhow::Result<()> {
@@ -223,36 +345,19 @@ fn check_pod_network(token: Option<&SetupToken>, replica: &Draft) -> anyhow::Res
     }
 }
 
-/// Refuses a node name that the cluster has already, before this host's replica gets a vote. Hosts from one disk image
-/// often have the same name.
-fn check_node_name(connection: &Connection, node: &Draft) -> anyhow::Result<()> {
-    let name =
-        node.settings.value("name").map(str::to_owned).or_else(machine::hostname).unwrap_or_default().to_lowercase();
-    if name.is_empty() || connection.get::<Value>(&format!("{NODES}/{name}")).is_err() {
-        return Ok(());
-    }
-
-    Err(Failure::Refused(format!("the cluster has a node {name} already")))
-        .hint(format!("choose another --node-name; or, if that host is gone, run: kubectl delete node {name}"))
-}
-
-/// Fails if the replica on this host was removed from the control plane.
-fn check_membership(connection: &Connection, replica: &Draft) -> anyhow::Result<()> {
+/// Fails if the replica on this host was removed from the control plane, and warns if it has no vote.
+fn check_membership(status: &Status, replica: &Draft) -> anyhow::Result<()> {
     let data_dir = replica.settings.data_dir();
-    let status = connection.status()?;
     let id = Owner::read(data_dir, false)?.context("the data of the replica is gone")?.replica.0;
-    if status.joining.contains(&id) || status.members.iter().any(|member| member.id == id) {
-        return Ok(());
+    match status.members.iter().find(|member| member.id == id) {
+        _ if status.joining.contains(&id) => {}
+        Some(member) if member.voter => {}
+        Some(_) => output::note(&format!(
+            "warning: replica {id} has no vote; to give it one: quiltd operator raft promote {id}"
+        )),
+        None => return Err(leave::refuse_removed(data_dir, id)),
     }
-
-    Err(Failure::Refused(format!("replica {id} on this host was removed from the control plane"))).hint(format!(
-        "run systemctl stop quiltd, move {} away, and repeat this command with --join-file",
-        data_dir.display()
-    ))
-}
-
-fn has_ca(file: &std::path::Path, ca_pem: &str) -> bool {
-    files::read(file).is_ok_and(|own| http::share_certificate(&own, ca_pem))
+    Ok(())
 }
 
 /// Refuses a host whose replica or node belongs to another control plane, before its login is replaced.
@@ -273,15 +378,13 @@ fn check_control_plane(
     node.map_or(Ok(()), |(node, draft)| agent::check_same_cluster(node, draft, Some("default"), ca_pem))
 }
 
-/// Gives the Node the label [`ROLE_LABEL`]. Fails while the Node is not ready.
-fn label_ready_node(connection: &Connection, name: &str) -> anyhow::Result<()> {
-    let nodes: Value = connection.get(NODES)?;
-    let is_own = |node: &&Value| field::text(node, &["metadata", "annotations", well_known::NAME]) == Some(name);
-    let mut node = field::items(&nodes, &["items"]).iter().find(is_own).context("its Node does not exist")?.clone();
+/// Gives the Node with this UID the label of a host. Fails while the Node is not ready.
+fn label_ready_node(connection: &Connection, id: &str) -> anyhow::Result<()> {
+    let mut node = parts::find_node(connection, id)?.context("its Node does not exist")?;
     let ready = condition::get(&node, "Ready").unwrap_or(&Value::Null);
     anyhow::ensure!(ready["status"] == "True", "{}", field::text_or_empty(ready, &["message"]));
 
-    field::set(&mut node, &["metadata", "labels", ROLE_LABEL], "true");
+    field::set(&mut node, &["metadata", "labels", HOST_LABEL], "true");
     let path = format!("{NODES}/{}", field::text_or_empty(&node, &["metadata", "name"]));
     connection.execute(&Method::PUT, &path, &node)
 }

@@ -1,13 +1,19 @@
 //! `quiltd setup`: makes this host a replica, a node or both, as services of systemd. This file has the command line,
 //! and passes each subcommand to its module.
 
+mod addresses;
 mod agent;
 mod checks;
 mod draft;
 mod host;
+mod join;
+mod journal;
+mod keys;
+mod leave;
 mod packages;
 mod server;
 pub(super) mod service;
+mod steps;
 pub(super) mod uninstall;
 
 use std::path::PathBuf;
@@ -15,10 +21,12 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use quilt_host::config::Role;
+use quilt_host::exit::Failure;
 use quilt_host::output;
 
 use self::draft::{Draft, FlagsOf};
 use self::host::{Host, WithBothRoles};
+use self::leave::{Leave, Membership, Scope};
 use self::service::Service;
 use super::client::{Connection, duration};
 use super::confirm::Confirm;
@@ -101,9 +109,12 @@ struct Options {
     /// How long to wait for the service.
     #[arg(long, default_value = "5m", value_parser = duration, value_name = "TIME")]
     wait_timeout: Duration,
-    /// Stop the service and remove its unit; data and configuration stay.
+    /// Stop the service and remove its unit; data and configuration stay. A replica first leaves its control plane,
+    /// unless it is the only one, and a host takes its node and its admin key along.
     #[arg(long)]
     remove: bool,
+    #[command(flatten)]
+    membership: Membership,
     /// Use apt-get to install what a node lacks: containerd and its tools, and for setup host also kubectl.
     #[arg(long, conflicts_with = "remove")]
     install_packages: bool,
@@ -123,13 +134,19 @@ impl Options {
 impl Setup {
     /// Runs the subcommand. `matches` has the flags that are stored as settings.
     pub(crate) fn run(self, matches: &ArgMatches) -> anyhow::Result<()> {
+        let scope = if matches!(self.verb, Verb::Host(_)) { Scope::Host } else { Scope::Replica };
         let (role, options, allow_vip) = match self.verb {
             Verb::Token { token, connection } => return token.print(&connection),
-            Verb::Host(host) if host.options.remove => {
-                for role in [Role::Agent, Role::Server] {
-                    remove(&Service::open(role)?, &Draft::open(role, matches)?, &host.options)?;
-                }
-                return Ok(());
+            Verb::Host(Host { options, .. }) | Verb::Server { options, .. } if options.remove => {
+                return remove_replica(scope, &options, matches);
+            }
+            Verb::Host(Host { options, .. }) | Verb::Server { options, .. } | Verb::Agent { options, .. }
+                if options.membership.keep_membership =>
+            {
+                return Err(Failure::Usage(
+                    "--keep-membership has an effect only with --remove of a host or a server".into(),
+                )
+                .into());
             }
             Verb::Host(host) => return host.set_up(matches),
             Verb::Server { options, allow_vip, .. } => (Role::Server, options, allow_vip),
@@ -139,33 +156,44 @@ impl Setup {
         let service = Service::open(role)?;
         let draft = Draft::open(role, matches)?;
         if options.remove {
-            return remove(&service, &draft, &options);
+            return remove(&[&draft], &options, || service.remove());
         }
 
         service.check_unit()?;
         match role {
-            Role::Server => server::set_up(&service, &draft, &options, allow_vip),
+            Role::Server => server::set_up(&service, &draft, &options, allow_vip.into()),
             Role::Agent => agent::set_up(&service, draft, &options, options.read_token(Purpose::Agent)?),
         }
     }
 }
 
-/// Stops and removes a service after a confirmation. Its data and configuration stay.
-fn remove(service: &Service, draft: &Draft, options: &Options) -> anyhow::Result<()> {
-    let name = service.name();
-    let data_dir = draft.settings.data_dir().display();
-    let rest = match draft.settings.role {
-        Role::Server => "only quiltd operator raft remove ends a membership",
-        Role::Agent => "Pods keep running until quiltd agent reset",
-    };
+fn remove_replica(scope: Scope, options: &Options, matches: &ArgMatches) -> anyhow::Result<()> {
+    let leave = Leave::plan(scope, options.membership, matches)?;
+    let replica = Draft::open(Role::Server, matches)?;
+    match scope {
+        Scope::Replica => remove(&[&replica], options, || leave.run()),
+        Scope::Host => remove(&[&Draft::open(Role::Agent, matches)?, &replica], options, || leave.run()),
+    }
+}
 
-    if options.dry_run {
-        output::line(&format!("would stop and remove the service {name}; {data_dir} stays, and {rest}"));
-        return Ok(());
+/// Asks for confirmation, and calls `act` to remove the services of these drafts. Their data and configuration stay.
+fn remove(drafts: &[&Draft], options: &Options, act: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let mut services = Vec::new();
+    for Draft { settings, .. } in drafts {
+        let name = Service::open(settings.role)?.name();
+        let pods = if settings.role == Role::Agent { ", and Pods keep running until quiltd agent reset" } else { "" };
+        services.push((name, format!("{} stays{pods}", settings.data_dir().display())));
     }
 
-    options.confirm.ask(&format!("Stop and remove the service {name}? {data_dir} stays."))?;
-    service.remove()?;
-    output::line(&format!("removed the service {name}; {data_dir} stays, and {rest}"));
+    if !options.dry_run {
+        let names: Vec<_> = services.iter().map(|(name, _)| *name).collect();
+        options.confirm.ask(&format!("Stop and remove {}? The data directory stays.", names.join(" and ")))?;
+        act()?;
+    }
+
+    let verb = if options.dry_run { "would stop and remove" } else { "removed" };
+    for (name, rest) in services {
+        output::line(&format!("{verb} the service {name}; {rest}"));
+    }
     Ok(())
 }

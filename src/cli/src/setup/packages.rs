@@ -30,21 +30,22 @@ pub(super) fn check_containers(containers: &ContainerOptions, options: &Options)
 }
 
 /// Installs kubectl on request, and warns if it is missing: a cluster works without it. Debian 13 has it as a package,
-/// and Ubuntu as a snap.
-pub(super) fn check_kubectl(options: &Options) {
+/// and Ubuntu as a snap. Returns whether the host has it.
+pub(super) fn check_kubectl(options: &Options) -> bool {
     let snap = |error| {
         find_program("snap").ok_or(error).and_then(|_| run("snap", &["install", "--classic", "kubectl"]).map(drop))
     };
     let why = match find_program("kubectl") {
-        Some(_) => return,
+        Some(_) => return true,
         None if !options.install_packages => "kubectl is not installed: repeat this with --install-packages".to_owned(),
         None => match install(&["kubectl"]).or_else(snap) {
-            Ok(()) => return,
+            Ok(()) => return true,
             Err(error) => format!("cannot install kubectl ({}): use it on another machine", exit::first_line(&error)),
         },
     };
 
     output::note(&format!("warning: {why}, or get it from https://kubernetes.io/docs/tasks/tools/"));
+    false
 }
 
 fn install(packages: &[&str]) -> anyhow::Result<()> {

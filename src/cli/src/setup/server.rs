@@ -2,22 +2,23 @@
 //! and waits until it serves.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
 use quilt_host::config::Settings;
-use quilt_host::exit::{Failure, Hinted};
+use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::identity::first_start::Ranges;
 use quilt_host::identity::owner::Owner;
 use quilt_host::options::describe_lost_address;
 use quilt_host::tls::files::{self, ReplicaFiles};
-use quilt_host::{http, machine, output};
+use quilt_host::{http, output};
 
+use super::addresses::{self, own_url};
 use super::draft::Draft;
 use super::service::{self, Service};
-use super::{Options, checks};
+use super::{Options, checks, leave};
 use crate::client::{block_on, parse_listen};
 use crate::login::StoredLogin;
 use crate::setup_token::{NewSetupToken, Purpose, SetupToken};
@@ -30,13 +31,41 @@ const MOVED_TIMEOUT: Duration = Duration::from_secs(20);
 /// The only directory that the unit may write without a drop-in.
 const STATE_DIRECTORY: &str = "/var/lib/quiltd";
 
-pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_vip: bool) -> anyhow::Result<()> {
+/// Whether a replica comes with a token of a running control plane.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Arrival {
+    Joining,
+    /// It begins a control plane, or is a member already.
+    Other,
+}
+
+/// The Linux capabilities of a replica's service.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rights {
+    Usual,
+    FloatingAddress,
+}
+
+impl From<bool> for Rights {
+    fn from(allow_vip: bool) -> Self {
+        if allow_vip { Self::FloatingAddress } else { Self::Usual }
+    }
+}
+
+pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, rights: Rights) -> anyhow::Result<()> {
     let token = options.read_token(Purpose::Server)?;
     let is_first = token.is_none() && Owner::read(draft.settings.data_dir(), false)?.is_none();
-    start(service, draft, options, allow_vip, token.as_ref())?;
+    let arrival = if token.is_some() { Arrival::Joining } else { Arrival::Other };
+    check(service, draft, arrival)?;
+
+    let url = token.as_ref().map(SetupToken::reach).transpose()?.map(|reached| reached.url);
     if options.dry_run {
-        return Ok(());
+        return print_plan(draft, url.as_deref());
     }
+    if let Some((token, url)) = token.as_ref().zip(url) {
+        enroll(draft, token, url)?;
+    }
+    launch(service, draft, options, rights, arrival)?;
 
     let login = own_login(&draft.settings)?;
     if login.token_file.exists() {
@@ -56,7 +85,7 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
     } else if token.is_some() {
         output::note("to use quiltd and kubectl on this host too, give a login token to: quiltd login --join-file -");
     } else {
-        let url = login.addresses.join(",");
+        let url = own_url(&draft.settings)?;
         let ca = login.ca.display();
         output::note(&format!(
             "to use quiltd on this host: quiltd login --address {url} --ca {ca} --token-file ADMIN_KEY"
@@ -69,54 +98,66 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
 /// creates. Only the first replica has the file of that key.
 pub(super) fn own_login(settings: &Settings) -> anyhow::Result<StoredLogin> {
     let paths = ReplicaFiles::new(settings.data_dir());
-    Ok(StoredLogin { addresses: vec![own_url(settings)?], ca: paths.serving_ca(), token_file: paths.new_admin_key() })
+    let mut urls = vec![own_url(settings)?];
+    addresses::append(&mut urls, addresses::local_url(settings)?);
+    Ok(StoredLogin { addresses: urls, ca: paths.serving_ca(), token_file: paths.new_admin_key() })
 }
 
-/// Checks the host, starts the replica, and waits until it serves.
-pub(super) fn start(
-    service: &Service,
-    draft: &Draft,
-    options: &Options,
-    allow_vip: bool,
-    token: Option<&SetupToken>,
-) -> anyhow::Result<()> {
+/// Checks the host and the settings. Nothing is changed.
+pub(super) fn check(service: &Service, draft: &Draft, arrival: Arrival) -> anyhow::Result<()> {
     let settings = &draft.settings;
-    let data_dir = draft.settings.data_dir();
+    let data_dir = settings.data_dir();
     config::parse(settings)?.check()?;
-    let owner = Owner::read(data_dir, token.is_some())?;
-    let was_running = service.is_running();
+    let owner = Owner::read(data_dir, arrival == Arrival::Joining)?;
+    let is_running = service.is_running();
 
-    if owner.is_none() {
-        check_free(data_dir, was_running)?;
+    match &owner {
+        Some(owner) => leave::check_not_left(data_dir, owner)?,
+        None => check_free(data_dir, is_running)?,
     }
-    if !was_running {
+    if !is_running {
         checks::check_ports(settings)?;
     }
     checks::check_disk(data_dir, owner.is_none())?;
-    let ranges = read_ranges(settings)?;
-    if owner.is_none() && token.is_none() {
-        checks::check_ranges(ranges)?;
+
+    if owner.is_none() && arrival == Arrival::Other {
+        checks::check_ranges(read_ranges(settings)?)?;
     } else if ["pod-cidr", "service-cidr"].iter().any(|key| draft.is_changed(key)) {
         output::note("warning: --pod-cidr and --service-cidr have no effect after the first start of a control plane");
     }
     checks::check_time_server();
-    let reached = token.map(SetupToken::reach).transpose()?;
+    Ok(())
+}
 
-    if options.dry_run {
-        draft.print();
-        output::line(&match (&owner, &reached) {
-            (Some(owner), _) => format!("would run replica {} as the service quiltd", owner.replica),
-            (None, Some(reached)) => format!("would join {}, and start the service quiltd", reached.url),
-            (None, None) => "would start a new control plane as the service quiltd".to_owned(),
-        });
-        return Ok(());
-    }
+pub(super) fn print_plan(draft: &Draft, join_url: Option<&str>) -> anyhow::Result<()> {
+    draft.print();
+    output::line(&match (Owner::read(draft.settings.data_dir(), join_url.is_some())?, join_url) {
+        (Some(owner), _) => format!("would run replica {} as the service quiltd", owner.replica),
+        (None, Some(url)) => format!("would join {url}, and start the service quiltd"),
+        (None, None) => "would start a new control plane as the service quiltd".to_owned(),
+    });
+    Ok(())
+}
 
+fn create_data_dir(data_dir: &Path) -> anyhow::Result<()> {
     service::create_shared_dir(data_dir)?;
-    std::fs::set_permissions(data_dir, PermissionsExt::from_mode(0o700))?;
-    if let Some((token, reached)) = token.zip(reached) {
-        join(draft, token, reached.url)?;
-    }
+    Ok(std::fs::set_permissions(data_dir, PermissionsExt::from_mode(0o700))?)
+}
+
+/// Writes the configuration and the unit, starts the replica, and waits until it serves.
+pub(super) fn launch(
+    service: &Service,
+    draft: &Draft,
+    options: &Options,
+    rights: Rights,
+    arrival: Arrival,
+) -> anyhow::Result<()> {
+    let settings = &draft.settings;
+    let data_dir = settings.data_dir();
+    let is_joining = arrival == Arrival::Joining;
+    let owner = Owner::read(data_dir, is_joining)?;
+    let was_running = service.is_running();
+    create_data_dir(data_dir)?;
 
     // While the replica runs, the ownership of its data directory is not changed: a replica that runs as root would
     // create further files that root owns. systemd changes the ownership at the next start.
@@ -129,7 +170,8 @@ pub(super) fn start(
 
     let has_new_settings = draft.write()?;
     let floating = include_str!("../../../quiltd/systemd/floating-address.conf");
-    let has_new_rights = allow_vip && service.write_drop_in(service::FLOATING_ADDRESS, floating)?;
+    let has_new_rights =
+        rights == Rights::FloatingAddress && service.write_drop_in(service::FLOATING_ADDRESS, floating)?;
     let has_new_unit = service.write_unit(&unit_lines(settings))? || has_new_rights;
     service.enable("start")?;
     if was_running && (has_new_unit || has_new_settings) {
@@ -140,29 +182,36 @@ pub(super) fn start(
     }
 
     let url = own_url(settings)?;
+    let local = addresses::local_url(settings)?;
     let paths = ReplicaFiles::new(data_dir);
     // A replica that has data may be the first of several to start, and cannot become ready without the others. So only
     // wait until it is alive.
-    let check = if owner.is_some() && token.is_none() { "livez" } else { "readyz" };
+    let check = if owner.is_some() && !is_joining { "livez" } else { "readyz" };
     let has_fixed_address = settings.value("peer-advertise").is_some();
     let lost = if has_fixed_address { None } else { owner.as_ref().and_then(find_lost_address) };
     let timeout = if lost.is_some() { options.wait_timeout.min(MOVED_TIMEOUT) } else { options.wait_timeout };
-    let advice = token.is_some().then(|| advise_on_firewall(settings));
-    let probe_health = || probe(&paths, &format!("{url}/{check}"));
+    let advice = is_joining.then(|| advise_on_firewall(settings));
+    let probe_health = || probe(&paths, &format!("{local}/{check}"));
     let served = service.wait_with_advice("the replica to serve", timeout, advice.as_deref(), probe_health);
     served.map_err(|error| lost.map_or(error, |lost| Failure::Refused(lost).into()))?;
 
     let id = Owner::read(data_dir, false)?.map(|owner| owner.replica.0).unwrap_or_default();
     // Wait until the replica has advertised its address, so that a `quiltd login` that follows at once learns that
     // address.
-    if token.is_some() && !url.starts_with("https://127.0.0.1:") {
+    if is_joining && !url.starts_with("https://127.0.0.1:") {
         service.wait("clients to find it", options.wait_timeout, || {
-            let replicas = probe(&paths, &format!("{url}/readyz"))?;
+            let replicas = probe(&paths, &format!("{local}/readyz"))?;
             anyhow::ensure!(replicas.contains_key(&id), "it has not advertised its address");
             Ok(())
         })?;
     }
 
+    // A replica detects the address of its host, and adds it to its certificate, only when it starts.
+    if let Err(error) = probe(&paths, &format!("{url}/livez")) {
+        let text = format!("replica {id} runs, but does not serve at {url}: {}", exit::first_line(&error));
+        return Err(Failure::Unavailable(text))
+            .hint("if this host has a new address, run systemctl restart quiltd, and repeat this command");
+    }
     output::note(&format!("replica {id} serves at {url}"));
     Ok(())
 }
@@ -180,8 +229,7 @@ fn advise_on_firewall(settings: &Settings) -> String {
 
 /// Returns a message if this host no longer has the address at which the other replicas dial this one.
 fn find_lost_address(owner: &Owner) -> Option<String> {
-    let initial = || owner.initial_cluster.iter().find(|(id, _)| *id == owner.replica).map(|(_, address)| address);
-    describe_lost_address(owner.replica, owner.joined.as_ref().map(|joined| &joined.address).or_else(initial)?)
+    describe_lost_address(owner.replica, addresses::stored_peer_address(owner)?)
 }
 
 /// Checks that a new replica can have `data_dir` to itself, since the directory is given to the replica's user with all
@@ -203,7 +251,8 @@ fn check_free(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
 }
 
 /// Joins before the service starts, so that errors come to the terminal and no token stays on the host.
-fn join(draft: &Draft, token: &SetupToken, url: String) -> anyhow::Result<()> {
+pub(super) fn enroll(draft: &Draft, token: &SetupToken, url: String) -> anyhow::Result<()> {
+    create_data_dir(draft.settings.data_dir())?;
     let mut joining = draft.clone();
     let file = draft.settings.data_dir().join("setup.token");
     joining.set("join", vec![url])?;
@@ -236,12 +285,6 @@ fn unit_lines(settings: &Settings) -> String {
         lines += "CapabilityBoundingSet=CAP_NET_BIND_SERVICE\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n";
     }
     lines
-}
-
-fn own_url(settings: &Settings) -> anyhow::Result<String> {
-    let listen = parse_listen(settings.value("listen").unwrap_or_default())?;
-    let address = machine::reachable_address(listen).unwrap_or_else(|| (Ipv4Addr::LOCALHOST, listen.port()).into());
-    Ok(format!("https://{address}").trim_end_matches(":443").to_owned())
 }
 
 /// Requests a health endpoint, and returns the addresses of the replicas that the response advertises.

@@ -1,4 +1,5 @@
-//! `quiltd uninstall`: removes the services, the Pods and the program. It keeps all that could be the last copy of data.
+//! `quiltd uninstall`: leaves the control plane, and removes the services, the Pods and the program. It keeps all
+//! that could be the last copy of data.
 
 use std::path::PathBuf;
 
@@ -10,6 +11,7 @@ use quilt_host::exit::{Failure, Hinted, agent_error};
 use quilt_host::output;
 
 use super::draft::Draft;
+use super::leave::{Leave, Membership, Scope};
 use super::service::{PACKAGED_PROGRAM, PROGRAM, Service};
 use crate::client::block_on;
 use crate::confirm::Confirm;
@@ -22,13 +24,16 @@ const SHARED: &str = "bash-completion/completions/quiltd fish/vendor_completions
 
 /// Remove quiltd from this host: its services, pods, images, network and program. Asks for confirmation.
 ///
-/// The replica's data and backups, the data of PersistentVolumeClaims and the configuration stay, and their directories
-/// are printed. If the cluster has other hosts, first use kubectl drain and quiltd operator raft remove.
+/// If the control plane has other replicas, the host first leaves it: its replica is removed, its node is deleted, and
+/// its admin key is revoked. That is refused if it would cost the majority. Use kubectl drain before. The replica's
+/// data and backups, the data of PersistentVolumeClaims and the configuration stay, and their directories are printed.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd uninstall\n  quiltd uninstall --yes")]
 pub(crate) struct Uninstall {
     #[command(flatten)]
     confirm: Confirm,
+    #[command(flatten)]
+    membership: Membership,
 }
 
 impl Uninstall {
@@ -39,9 +44,10 @@ impl Uninstall {
         let node = data_dir(Role::Agent)?;
         let replica = data_dir(Role::Server)?;
 
+        let leave = Leave::plan(Scope::Host, self.membership, &ArgMatches::default())?;
         self.confirm
-            .ask("Stop quiltd on this host, kill its Pods, and remove its images and its program? Data stays.")?;
-        services.iter().try_for_each(Service::remove)?;
+            .ask("Stop quiltd on this host, kill its Pods, and remove its images and its program? Its data directories stay.")?;
+        leave.run()?;
         output::line("removed the services");
 
         match Reset::open(&node) {

@@ -10,7 +10,7 @@ use quilt_raft::View;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{Roster, RosterError};
+use super::{HostConflict, Roster, RosterError};
 use crate::access::authn::PresentedKeys;
 use crate::access::authn::bound::{Bound, GENERATIONS_MAX, key_guards, limit_expiry};
 use crate::access::authn::role::{KeyKind, KeyRecord};
@@ -26,11 +26,11 @@ const CREDENTIALS: &str = "credentials";
 const FIRST_NAME: &str = "first";
 
 #[derive(Serialize, Deserialize)]
-struct LoginRecord {
+pub(super) struct LoginRecord {
     /// The record of the login token. The new key gets the token's role and bound.
     #[serde(flatten)]
-    token: KeyRecord,
-    key_ttl_secs: Option<u64>,
+    pub(super) token: KeyRecord,
+    pub(super) key_ttl_secs: Option<u64>,
 }
 
 /// A valid admin key or login token, with the precondition that its record has not changed.
@@ -133,7 +133,7 @@ impl Roster {
     /// # Errors
     /// [`RosterError::LoginToken`] unless the token can be used.
     pub fn check_login_token(&self, view: &View, token: &Digest) -> Result<(), RosterError> {
-        self.find_login(view, &record_key(LOGIN_TOKENS, token)?).map(drop)
+        self.plan_spending(view, token).map(drop)
     }
 
     /// Deletes the login token, and creates an admin key in the same transaction.
@@ -141,25 +141,48 @@ impl Roster {
     /// # Errors
     /// See [`RosterError`]; [`RosterError::LoginToken`].
     pub async fn log_in(&self, token: &Digest, name: &str) -> Result<CreatedAdminKey, RosterError> {
-        let key = record_key(LOGIN_TOKENS, token)?;
         self.write(|view| {
-            let (LoginRecord { token, key_ttl_secs }, guards) = self.find_login(view, &key)?;
+            let (LoginRecord { token, key_ttl_secs }, guards, spend) = self.plan_spending(view, token)?;
             let role = token.admin_role().ok_or(RosterError::LoginToken)?;
             let new = NewAdminKey { name: name.to_owned(), role: Some(role), ttl_secs: key_ttl_secs };
-            Ok(self.plan_key(&new, token.bound)?.with_compares(guards).with_ops(vec![Op::delete(&key)]))
+            Ok(self.plan_key(&new, token.bound)?.with_compares(guards).with_ops(vec![spend]))
         })
         .await
     }
 
-    fn find_login(&self, view: &View, key: &Key) -> Result<(LoginRecord, Vec<Compare>), RosterError> {
-        let (login, revision) = typed_record::<LoginRecord>(view, key)?
+    /// Returns a valid login token, the preconditions that it stays valid, and the operation that uses it up.
+    pub(super) fn plan_spending(
+        &self,
+        view: &View,
+        token: &Digest,
+    ) -> Result<(LoginRecord, Vec<Compare>, Op), RosterError> {
+        let key = record_key(LOGIN_TOKENS, token)?;
+        let (login, revision) = typed_record::<LoginRecord>(view, &key)?
             .filter(|(login, _)| !login.token.has_expired(self.replica.cluster_time_ms()))
             .filter(|(login, _)| !login.token.is_overdue(self.now_secs()))
             .ok_or(RosterError::LoginToken)?;
 
         let mut guards = key_guards(login.token.bound.as_ref(), view)?.ok_or(RosterError::LoginToken)?;
-        guards.push(Compare::at(key, revision));
-        Ok((login, guards))
+        guards.push(Compare::at(&key, revision));
+        Ok((login, guards, Op::delete(&key)))
+    }
+
+    /// Plans to store a key whose secret its holder has generated. Returns its ID, the precondition and the operation.
+    pub(super) fn plan_given_key(
+        &self,
+        view: &View,
+        digest: &Digest,
+        new: &NewAdminKey,
+        bound: Option<Bound>,
+    ) -> Result<(String, Compare, Op), RosterError> {
+        let key = record_key(CREDENTIALS, digest)?;
+        if view.get(&key)?.is_some() {
+            return Err(HostConflict::UsedKey.into());
+        }
+
+        let record = self.new_record(new, bound)?;
+        let put = put_expiring_record(&key, &record.to_json(), self.ttl_ms(&record));
+        Ok((record.key_id, Compare::absent(&key), put))
     }
 
     fn plan_key(&self, new: &NewAdminKey, bound: Option<Bound>) -> Result<WritePlan<CreatedAdminKey>, RosterError> {

@@ -9,6 +9,7 @@
 mod admin_keys;
 mod agents;
 mod authorities;
+mod hosts;
 mod names;
 mod reseal;
 mod root_key;
@@ -31,6 +32,7 @@ use crate::store::{TENANT_RANGE_GROUP, tenant_range};
 
 pub use agents::{AgentsWithout, agents_without};
 pub use authorities::{Authorities, KeyMatch, PemPair};
+pub use hosts::{HOST_LABEL, HostConflict};
 pub use names::SharedNames;
 pub use root_key::{Export, RootKeyRecord};
 pub use tokens::NewToken;
@@ -103,6 +105,8 @@ pub enum RosterError {
     LastAdminKey,
     #[error("this key is the last of {GENERATIONS_MAX} short-lived keys that created each other")]
     Generations,
+    #[error(transparent)]
+    Host(#[from] HostConflict),
     /// A stored record cannot be used.
     #[error("{0}")]
     Stored(String),

@@ -34,7 +34,7 @@ async fn standing(roster: &Roster, id: u64) -> Option<Standing> {
 #[tokio::test]
 async fn a_token_has_a_limited_number_of_uses() {
     let roster = roster().await;
-    let token = roster.create_token(600, 2, None).await.expect("created").secret.digest();
+    let token = roster.create_token(600, 2, None, None).await.expect("created").secret.digest();
     let members = founder();
     let keys: Vec<(Digest, String)> =
         (0..5).map(|n| (Digest::from_plain(&format!("key {n}")), format!("cp-{n}9:7443"))).collect();
@@ -67,7 +67,7 @@ async fn ids_and_addresses_are_unique() {
     let used = roster.add_member(ReplicaId(1), "cp-1:7443").await;
     assert!(matches!(used, Err(RosterError::NumberUsed { id: 1, next: 2 })), "{used:?}");
 
-    let token = roster.create_token(600, 9, None).await.expect("created").secret.digest();
+    let token = roster.create_token(600, 9, None, None).await.expect("created").secret.digest();
     let first = roster.join(&token, &Digest::from_plain("a"), "cp-2:7443", &founder()).await.expect("joined");
     assert_eq!(first, ReplicaId(2));
 
@@ -91,7 +91,7 @@ async fn ids_and_addresses_are_unique() {
 #[tokio::test]
 async fn tokens_are_revoked() {
     let roster = roster().await;
-    let created = roster.create_token(600, 1, None).await.expect("created");
+    let created = roster.create_token(600, 1, None, None).await.expect("created");
     let view = roster.replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
     assert_eq!(Roster::tokens(&view).expect("readable"), std::slice::from_ref(&created.info));
 
@@ -108,7 +108,7 @@ async fn tokens_are_listed_in_the_order_of_their_creation() {
     let roster = roster().await;
     let mut created = Vec::new();
     for _ in 0..10 {
-        created.push(roster.create_token(600, 1, None).await.expect("created").info);
+        created.push(roster.create_token(600, 1, None, None).await.expect("created").info);
     }
 
     assert_eq!(Roster::tokens(&roster.replica.own_view()).expect("readable"), created);
@@ -183,7 +183,7 @@ async fn let_wall_time_pass(roster: &Roster, resource: &str) {
 #[tokio::test]
 async fn a_replica_token_ends_at_its_printed_expiry() {
     let roster = roster().await;
-    let token = roster.create_token(600, 1, None).await.expect("created").secret.digest();
+    let token = roster.create_token(600, 1, None, None).await.expect("created").secret.digest();
     let_wall_time_pass(&roster, "replicatokens").await;
 
     assert!(!Roster::knows_token(&roster.replica.own_view(), &token).expect("readable"));

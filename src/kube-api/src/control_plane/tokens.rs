@@ -32,11 +32,15 @@ struct TokenRecord {
     info: TokenInfo,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     bound: Option<Bound>,
+    /// The host whose replica joins with the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    host: Option<String>,
 }
 
 impl Roster {
     /// Creates a token that lets `max_uses` replicas join within `ttl_secs`. `bound` is set if a short-lived credential
-    /// creates the token, which then expires and is revoked with that credential.
+    /// creates the token, which then expires and is revoked with that credential. With `host`, the replica becomes a part
+    /// of that host, and the leader does not promote it by itself.
     ///
     /// # Errors
     /// See [`RosterError`].
@@ -45,6 +49,7 @@ impl Roster {
         ttl_secs: u64,
         max_uses: u64,
         bound: Option<&Bound>,
+        host: Option<String>,
     ) -> Result<NewToken, RosterError> {
         let secret = Secret::generate(SecretKind::ReplicaToken);
         let key = token_key(&secret.digest())?;
@@ -61,9 +66,9 @@ impl Roster {
             expires_at_cluster_ms: self.replica.cluster_time_ms() + ttl_ms,
         };
 
+        let record = json!(TokenRecord { info: info.clone(), bound: bound.cloned(), host });
         self.write_membership(|_| {
-            let op =
-                put_expiring_record(&key, &json!(TokenRecord { info: info.clone(), bound: bound.cloned() }), ttl_ms);
+            let op = put_expiring_record(&key, &record, ttl_ms);
             Ok(WritePlan::commit(vec![Compare::absent(&key)], vec![op], ()))
         })
         .await?;
@@ -136,7 +141,7 @@ impl Roster {
 
             let token_key = token_key(token)?;
             let Some(record) = view.get(&token_key)? else { return Err(RosterError::Token) };
-            let TokenRecord { mut info, bound } = parse_token(&record.value)?;
+            let TokenRecord { mut info, bound, host } = parse_token(&record.value)?;
             let guards = key_guards(bound.as_ref(), view)?.ok_or(RosterError::Token)?;
             let left_ms = info.expires_at_cluster_ms.saturating_sub(self.replica.cluster_time_ms());
             if info.uses_left == 0 || left_ms == 0 || has_passed(info.expires_at, since) {
@@ -152,15 +157,24 @@ impl Roster {
             info.uses_left -= 1;
             let spent = match info.uses_left {
                 0 => Op::delete(&token_key),
-                _ => put_expiring_record(&token_key, &json!(TokenRecord { info, bound }), left_ms),
+                _ => put_expiring_record(&token_key, &json!(TokenRecord { info, bound, host: host.clone() }), left_ms),
             };
 
             let id = next_id(&all, members.keys().copied());
             let key = key(id)?;
             let joined_by = Some(joined_by.clone());
-            let entry = Entry { id, address: address.to_owned(), standing: Standing::Joining, since, joined_by };
-            let compares = vec![Compare::at(&token_key, Revision::new(record.mod_revision)), Compare::absent(&key)];
-            Ok(WritePlan::commit(compares, vec![spent, put(&key, &entry)], ReplicaId(id)).with_compares(guards))
+            // The replica of a host stays out of the queue, from which the leader would make it a voter.
+            let standing = if host.is_some() { Standing::Member } else { Standing::Joining };
+            let entry = Entry { id, address: address.to_owned(), standing, since, joined_by };
+
+            let mut compares = vec![Compare::at(&token_key, Revision::new(record.mod_revision)), Compare::absent(&key)];
+            let mut ops = vec![spent, put(&key, &entry)];
+            if let Some(host) = &host {
+                let (unchanged, update) = self.plan_host_replica(view, host, id)?;
+                compares.push(unchanged);
+                ops.push(update);
+            }
+            Ok(WritePlan::commit(compares, ops, ReplicaId(id)).with_compares(guards))
         })
         .await
     }
@@ -181,7 +195,7 @@ fn stored_tokens(view: &View) -> Result<Vec<(quilt_proto::Key, Revision, TokenIn
 
     let mut valid = Vec::new();
     for (key, record) in read_oldest_first(view, &prefix)? {
-        let TokenRecord { info, bound } = parse_token(&record.value)?;
+        let TokenRecord { info, bound, .. } = parse_token(&record.value)?;
         if key_guards(bound.as_ref(), view)?.is_some() {
             valid.push((key, Revision::new(record.mod_revision), info));
         }

@@ -12,10 +12,18 @@ use crate::response::refuse::{self, clip};
 
 const FIELD: &str = "service_cidr";
 
-/// Validates the `wanted` range, or returns the default. A wanted range must not overlap the Pod CIDR `pods`. The
-/// default may, because clients of earlier releases rely on that.
+/// The ranges that a cluster gets if it asks for none, in the order of preference. No Pod CIDR overlaps all of them.
+const DEFAULTS: [&str; 3] = [SERVICE_CIDR, "10.43.0.0/16", "172.30.0.0/16"];
+
+/// Validates the `wanted` range, or returns a default. Neither overlaps the Pod CIDR `pods`.
 pub(crate) async fn choose_range(call: &Call<'_>, wanted: Option<&str>, pods: Ipv4Block) -> Result<String, Problem> {
-    let Some(text) = wanted else { return Ok(SERVICE_CIDR.to_owned()) };
+    let Some(text) = wanted else {
+        let is_apart = |range: &&str| Ipv4Block::parse(range).is_ok_and(|range| !range.overlaps(pods));
+        let range = DEFAULTS.into_iter().find(is_apart).unwrap_or(SERVICE_CIDR);
+        // Clients that name no range are not refused, so they get the usual one while no other can be set.
+        let is_possible = range == SERVICE_CIDR || call.has_feature(Feature::ServiceRanges).await;
+        return Ok(if is_possible { range } else { SERVICE_CIDR }.to_owned());
+    };
 
     let expected = ["an IPv4 network with a prefix of 12 to 27, outside of pod_cidr"];
     let invalid = |message: String| refuse::invalid(FIELD, message, &expected, clip(text));

@@ -468,6 +468,17 @@ async fn a_change_of_the_dns_settings_brings_the_whole_network() {
 }
 
 #[tokio::test]
+async fn the_default_range_of_services_avoids_that_of_pods() {
+    let plane = Plane::start().await;
+    for (pods, services) in
+        [("10.42.0.0/16", "10.96.0.0/12"), ("10.96.0.0/16", "10.43.0.0/16"), ("10.0.0.0/8", "172.30.0.0/16")]
+    {
+        let created = plane.tenant("POST", "/api/clusters", json!({"name": pods, "pod_cidr": pods})).await;
+        assert_eq!(created.expect(201)["service_cidr"], services, "{pods}");
+    }
+}
+
+#[tokio::test]
 async fn ranges_of_services_are_checked_and_counted() {
     let plane = Plane::start().await;
     let create = async |name: &str, range: &str| {

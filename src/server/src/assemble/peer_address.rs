@@ -1,14 +1,15 @@
 //! Checks at the start that a replica's peer address in the Raft membership, which other replicas dial, matches its
 //! flags.
 //!
-//! The only replica of a control plane adopts a differing address if `--peer-advertise` gives it, or if a restore from
-//! a backup has only guessed the stored one. In all other cases the replica logs what the operator has to do.
+//! The only replica of a control plane adopts a differing address if `--peer-advertise` gives it, if a restore from
+//! a backup has only guessed the stored one, or if its host has a new address in place of the stored one. In all other
+//! cases the replica logs what the operator has to do.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use quilt_host::identity::names::host_of;
-use quilt_host::machine::specified;
+use quilt_host::machine::{is_foreign, specified};
 use quilt_host::options::{PeerAddress, describe_lost_address};
 use quilt_raft::Replica;
 
@@ -29,7 +30,13 @@ fn find_changed_address(peer: &PeerAddress, known: &str) -> Option<String> {
     (given != known).then_some(given)
 }
 
-/// Runs the check once. `configured` is the address with which the replica joined or was first started.
+/// Returns whether this host has the IP address in `HOST:PORT`, or `None` for a name.
+fn is_own(address: &str) -> Option<bool> {
+    host_of(address).parse().ok().map(|ip| !is_foreign(ip))
+}
+
+/// Runs the check once. `configured` is the address with which the replica joined, or else the one that its flags give
+/// or that it has detected at this start.
 pub(super) async fn check(peer: &PeerAddress, replica: &Replica, configured: &str) {
     let mut ready = replica.ready();
     let is_ready = matches!(tokio::time::timeout(READY_TIMEOUT, ready.wait_for(|ready| *ready)).await, Ok(Ok(_)));
@@ -52,7 +59,11 @@ pub(super) async fn check(peer: &PeerAddress, replica: &Replica, configured: &st
         return;
     }
 
-    let Some(given) = find_changed_address(peer, known) else {
+    let is_alone = is_ready && members.len() == 1;
+    let has_moved =
+        is_alone && peer.advertise.is_none() && is_own(known) == Some(false) && is_own(configured) == Some(true);
+    let changed = if has_moved { Some(configured.to_owned()) } else { find_changed_address(peer, known) };
+    let Some(given) = changed else {
         if members.is_empty() {
             tracing::warn!(
                 "waiting for the leader to connect to {known}: open that port in the firewall; if the address is wrong, {remedy}"
@@ -61,8 +72,7 @@ pub(super) async fn check(peer: &PeerAddress, replica: &Replica, configured: &st
         return;
     };
 
-    let is_alone = is_ready && members.len() == 1;
-    if is_alone && (peer.advertise.is_some() || peer.is_provisional) {
+    if is_alone && (has_moved || peer.advertise.is_some() || peer.is_provisional) {
         match replica.admin().set_own_address(given.clone()).await {
             Ok(()) => tracing::info!("replicas that join will dial {given}, no longer {known}"),
             Err(error) => tracing::warn!(%error, "cannot change the peer address from {known} to {given}"),

@@ -101,6 +101,8 @@ mod tests {
             "leader",
             "endpoint/names",
             "keys",
+            "hosts",
+            "hosts/join",
             "login",
             "login-tokens",
         ] {

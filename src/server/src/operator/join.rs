@@ -18,13 +18,13 @@ use quilt_host::machine::parse_peer_address;
 use quilt_host::tls::authority::Authority;
 use quilt_host::tls::validity;
 use quilt_kube_api::authn::Digest;
-use quilt_kube_api::control_plane::{Authorities, PemPair, Roster};
+use quilt_kube_api::control_plane::{Authorities, PemPair, Roster, Standing};
 use quilt_raft::{Consistency, feature_level_refusal};
 use rcgen::CertificateSigningRequestParams;
 
 use super::body::{AdminBody, JoinBody};
 use super::refusal::Refusal;
-use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
+use super::{LINEARIZABLE_READ_TIMEOUT, Operator, hosts};
 
 /// The allowed lifetimes of a replica token.
 const TTL_SECS: std::ops::RangeInclusive<u64> = 60..=86_400;
@@ -43,16 +43,17 @@ pub(super) async fn ca(State(operator): State<Operator>) -> Response {
 pub(super) async fn create_token(
     State(operator): State<Operator>,
     headers: HeaderMap,
-    AdminBody(NewReplicaToken { ttl_secs, max_uses }): AdminBody<NewReplicaToken>,
+    AdminBody(NewReplicaToken { ttl_secs, max_uses, host }): AdminBody<NewReplicaToken>,
 ) -> Result<(StatusCode, Json<CreatedReplicaToken>), Refusal> {
     let ttl_secs = check_range("ttl_secs", ttl_secs.unwrap_or(3600), TTL_SECS)?;
     let max_uses = check_range("max_uses", max_uses.unwrap_or(1), USES)?;
+    host.as_deref().map(hosts::check_name).transpose()?;
     let ca_hash = ca_hash(&operator.api.options.serving_ca.get()).map_err(|error| {
         Refusal::conflict(format!("{error:#}"), "tls/ca.crt of this replica must contain the serving CA certificate")
     })?;
 
     let (_, sender) = operator.viewer(&headers).await?;
-    let created = operator.roster.create_token(ttl_secs, max_uses, sender.bound.as_deref()).await?;
+    let created = operator.roster.create_token(ttl_secs, max_uses, sender.bound.as_deref(), host).await?;
     let token = ReplicaToken { secret: created.secret.plain().to_owned(), ca_hash };
     Ok((StatusCode::CREATED, Json(CreatedReplicaToken { info: created.info, token: token.text() })))
 }
@@ -124,6 +125,12 @@ pub(super) async fn join(
     let id = operator.roster.join(&Digest::from_plain(token), &key, &address, &members).await?;
     let (serving_certificate, peer_certificate) = sign_certificates(&authorities, id, names, &serving, &peer)
         .map_err(|error| Refusal::invalid(format!("invalid names: {error:#}"), "use DNS names and IP addresses"))?;
+
+    // The leader adds only the replicas in its queue. The replica of a host is not in it, and waits as a learner.
+    let entries = Roster::entries(&replica.own_view())?;
+    if entries.iter().any(|entry| entry.id == id.0 && entry.standing == Standing::Member) {
+        replica.admin().add_learner(id, address.clone()).await?;
+    }
     tracing::info!(replica = id.0, address, "admitted a new replica");
 
     Ok((

@@ -165,7 +165,7 @@ pub(super) async fn rotate_root_key(
     Ok((StatusCode::ACCEPTED, Json(describe_root_key(&operator, Some(record)))))
 }
 
-fn check_name(name: &str) -> Result<(), Refusal> {
+pub(super) fn check_name(name: &str) -> Result<(), Refusal> {
     if name.is_empty()
         || name.trim() != name
         || name.chars().count() > NAME_CHARS_MAX

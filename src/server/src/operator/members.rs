@@ -9,7 +9,10 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use quilt_api_types::operators::{ChangedReplica, NewReplica, Promotion, Transfer, Transferred};
 use quilt_api_types::service::{SUCCESS, Success};
+use quilt_host::join::{LEAVE_SECRET_PREFIX, derive_leave_secret};
 use quilt_host::machine::parse_peer_address;
+use quilt_host::secret::sha256_hex;
+use quilt_kube_api::authn::credential::bearer;
 use quilt_kube_api::control_plane::{Roster, Standing};
 use quilt_proto::ReplicaId;
 use quilt_raft::AdminError;
@@ -68,6 +71,9 @@ pub(super) async fn remove(
     Path(id): Path<u64>,
     headers: HeaderMap,
 ) -> Result<Json<Success>, Refusal> {
+    if id == operator.api.replica.id().0 && has_leave_secret(&operator, &headers) {
+        return leave(&operator).await;
+    }
     let view = operator.admin(&headers).await?;
 
     let replica = &operator.api.replica;
@@ -87,6 +93,31 @@ pub(super) async fn remove(
     // the ID from being used again, as Raft's membership did before.
     operator.roster.set_standing(id, Standing::Removed).await?;
 
+    Ok(Json(SUCCESS))
+}
+
+/// Whether the sender can read this replica's private key, as root on its host can.
+pub(super) fn has_leave_secret(operator: &Operator, headers: &HeaderMap) -> bool {
+    let Some(presented) = bearer(headers).filter(|text| text.starts_with(LEAVE_SECRET_PREFIX)) else { return false };
+    // Digests are compared, so that the time of the comparison says nothing about the secret.
+    derive_leave_secret(&operator.data_dir).is_ok_and(|own| sha256_hex(&own) == sha256_hex(presented))
+}
+
+/// Removes this replica itself.
+async fn leave(operator: &Operator) -> Result<Json<Success>, Refusal> {
+    let replica = &operator.api.replica;
+    if replica.status().removed {
+        return Ok(Json(SUCCESS));
+    }
+
+    // A removed replica cannot write, so the roster changes while it is a learner. The demotion comes first, because
+    // it is the step that Raft may refuse.
+    let id = replica.id();
+    replica.admin().demote(id).await?;
+    operator.roster.set_standing(id, Standing::Removed).await?;
+    replica.admin().remove(id).await?;
+
+    tracing::info!("left the control plane at the request of this host");
     Ok(Json(SUCCESS))
 }
 

@@ -6,6 +6,7 @@ mod backup;
 mod body;
 pub(crate) mod certificates;
 mod endpoint;
+mod hosts;
 pub(crate) mod inactive;
 mod join;
 mod keys;

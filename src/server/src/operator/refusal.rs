@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use quilt_api_types::service::ErrorBody;
 use quilt_kube_api::BodyError;
 use quilt_kube_api::authn::AdminKey;
-use quilt_kube_api::control_plane::RosterError;
+use quilt_kube_api::control_plane::{HostConflict, RosterError};
 use quilt_kube_api::http::headers::current_request_id;
 use quilt_raft::{AdminError, ProposeError, ReadError};
 
@@ -148,6 +148,31 @@ impl From<AdminError> for Refusal {
     }
 }
 
+fn advise_on_host(conflict: &HostConflict) -> String {
+    match conflict {
+        HostConflict::Name(host) => {
+            format!(
+                "if that host is gone, run on another machine: quiltd host remove {host}; else choose another --node-name"
+            )
+        }
+        HostConflict::Address { host, .. } => {
+            format!("if that host is gone, run on another machine: quiltd host remove {host}")
+        }
+        HostConflict::NodeName(node) => {
+            format!("choose another --node-name; or, if that node is gone, run: kubectl delete node {node}")
+        }
+        HostConflict::RemovedReplica(_) => {
+            "run quiltd setup server --remove, move its data directory away, and repeat this command".to_owned()
+        }
+        HostConflict::LostReplica(id) => format!("remove it first: quiltd operator raft remove {id}"),
+        HostConflict::NoSubnet { .. } => {
+            "delete a node, or make this host only a replica, with quiltd setup server".to_owned()
+        }
+        HostConflict::ReadOnlyToken => "create another one: quiltd setup token host".to_owned(),
+        HostConflict::UsedKey => "repeat the command, which generates another key".to_owned(),
+    }
+}
+
 impl From<RosterError> for Refusal {
     fn from(error: RosterError) -> Self {
         let text = error.to_string();
@@ -161,6 +186,7 @@ impl From<RosterError> for Refusal {
                 let hint = "create a new one: quiltd token create";
                 Self::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", text, hint)
             }
+            RosterError::Host(conflict) => Self::conflict(text, advise_on_host(&conflict)),
             RosterError::AdminKey => Self::unauthorized(),
             RosterError::LoginToken => {
                 Self::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", text, "create a new one: quiltd setup token login")

@@ -10,7 +10,9 @@ use axum::handler::Handler;
 use axum::http::Method;
 use axum::routing::on;
 
-use super::{Operator, backup, certificates, endpoint, join, keys, limits, members, metrics, restart, status, support};
+use super::{
+    Operator, backup, certificates, endpoint, hosts, join, keys, limits, members, metrics, restart, status, support,
+};
 
 #[derive(Default)]
 pub(super) struct Routes {
@@ -27,6 +29,9 @@ pub(super) fn bind_all() -> Routes {
         .bind("removeReplica", members::remove)
         .bind("promoteReplica", members::promote)
         .bind("demoteReplica", members::demote)
+        .bind("listHosts", hosts::list)
+        .bind("recordHost", hosts::record)
+        .bind("admitHost", hosts::admit)
         .bind("joinReplica", join::join)
         .bind("listReplicaTokens", join::list_tokens)
         .bind("createReplicaToken", join::create_token)
@@ -107,7 +112,7 @@ mod tests {
 
     /// The handlers that decode or encode their JSON themselves: after checking a token, with a smaller size limit, or
     /// on another thread.
-    const READ_THEMSELVES: [&str; 3] = ["joinReplica", "logIn", "setLogLevel"];
+    const READ_THEMSELVES: [&str; 4] = ["admitHost", "joinReplica", "logIn", "setLogLevel"];
     const WRITE_THEMSELVES: [&str; 1] = ["exportFromBackup"];
 
     #[test]

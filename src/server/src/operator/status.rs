@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::refusal::Refusal;
-use super::{Operator, certificates, inactive};
+use super::{Operator, certificates, inactive, members};
 use crate::backup::claims;
 
 /// The name of the call between replicas with which a replica asks the leader for the leader's status.
@@ -57,7 +57,9 @@ pub(super) async fn status(
     Query(parameters): Query<Parameters>,
     headers: HeaderMap,
 ) -> Result<Json<status::Status>, Refusal> {
-    operator.check_observer(&headers).await?;
+    if !members::has_leave_secret(&operator, &headers) {
+        operator.check_observer(&headers).await?;
+    }
 
     let replica = &operator.api.replica;
     let document = match parameters.from {

@@ -8,6 +8,7 @@ use quilt_api_types::admin_keys::{
 };
 use quilt_api_types::backups::{BackupClusters, BackupList, Prune, Schedule, ScheduleChange};
 use quilt_api_types::history::{Commands, History};
+use quilt_api_types::hosts::{HostParts, Hosts, NewHost};
 use quilt_api_types::operators::{
     ChangedReplica, CreatedReplicaToken, Endpoint, JoinRequest, Joined, LimitChanges, NewName, NewReplica,
     NewReplicaToken, NewRule, NewVip, Promotion, ReplicaTokens, Revoked, Transfer, Transferred,
@@ -95,6 +96,13 @@ static REPLICAS: Group = Group {
             "/api/admin/replicas/{id}/demote",
             Admin,
             action("demoteReplica", "Make a voter a learner").answers::<ChangedReplica>(200),
+        ),
+        ("/api/admin/hosts", Admin, get::<Hosts>("listHosts", "List the hosts with their replicas, nodes and keys")),
+        ("/api/admin/hosts", Admin, post::<HostParts>("recordHost", "Record the parts of a host")),
+        (
+            "/api/admin/hosts/join",
+            Access::LoginToken,
+            post::<NewHost>("admitHost", "Check a new host, and exchange its login token for an admin key"),
         ),
         (
             "/api/admin/replicas/join",
