@@ -16,7 +16,7 @@ pub(crate) const VARIABLE: &str = "QUILTD_NODE_PROGRAMS";
 /// The Debian packages of the hosts. Their versions are not pinned, since Debian's archive keeps only the latest fix of
 /// each.
 const DEBIAN: &str = "base-files bash busybox-static containerd containernetworking-plugins coreutils curl dash \
-    diffutils findutils grep gzip iproute2 jq libc-bin libstdc++6 mount nftables nginx openssl procps prometheus \
+    diffutils findutils grep gzip iproute2 jq libc-bin libstdc++6 mount nftables nginx openssl pebble procps prometheus \
     promtool restic rsyslog rsyslog-kubernetes runc sed tar util-linux";
 
 const CONDA: [&str; 6] = [

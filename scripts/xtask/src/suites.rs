@@ -98,7 +98,7 @@ const SUITES: &[Suite] = &[
         tests: &[(CLUSTER, "first_cluster::*")],
         paths: "src/cli/src/setup* src/cli/src/agent* src/*add_on* src/network/* scripts/install.sh docs/start/one-host.md \
             docs/start/application.md docs/start/from-k3s.md docs/start/offline.md docs/operate/add-ons.md \
-            docs/operate/nodes.md docs/reference/dns.md",
+            docs/operate/nodes.md docs/reference/dns.md docs/operate/ingress-certificates.md src/cli/src/migrate/*",
     },
     Suite {
         name: "browser",

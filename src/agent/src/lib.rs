@@ -80,6 +80,7 @@ pub use node::stored_node::StoredNode;
 pub use options::{AgentOptions, ContainerOptions, OnShutdown, RestartBackoff, RuntimeKind, Taint};
 pub use quilt_network::dns::ResolvConf;
 pub use quilt_network::{check_firewall, find_program, list_routes_into};
+pub use runtime::cri::containerd::check_registries_file;
 pub use runtime::cri::images;
 pub use runtime::keeper;
 

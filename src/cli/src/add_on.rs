@@ -140,7 +140,11 @@ async fn enable(cluster: &TenantCluster, add_on: BuiltIn) -> anyhow::Result<()> 
     let errors: Vec<&str> = differences.errors.iter().map(|error| error.message.as_str()).collect();
     anyhow::ensure!(errors.is_empty(), "nothing was changed: {}", errors.join("\n"));
 
-    output::line(&format!("enabled the add-on {}; its Pods are in the namespace kube-system", add_on.name()));
+    output::line(&format!(
+        "enabled the add-on {}; its Pods are in the namespace {}",
+        add_on.name(),
+        add_on.namespace()
+    ));
     Ok(())
 }
 

@@ -36,6 +36,7 @@ mod listing;
 mod login;
 mod man_pages;
 mod manifest;
+mod migrate;
 mod node;
 mod operator;
 mod placement;
@@ -114,6 +115,7 @@ enum Command {
     Diff(manifest::Diff),
     Export(manifest::Export),
     Addon(add_on::AddOn),
+    Migrate(migrate::Migrate),
     History(history::History),
     Undo(undo::Undo),
     Restore(restore::Restore),
@@ -252,6 +254,7 @@ fn dispatch(cli: Cli, matches: &ArgMatches, servers: Servers) -> anyhow::Result<
         Command::Diff(command) => command.run(),
         Command::Export(command) => command.run(),
         Command::Addon(command) => command.run(),
+        Command::Migrate(command) => command.run(),
         Command::History(command) => command.run(),
         Command::Undo(command) => command.run(),
         Command::Restore(command) => command.run(),

@@ -31,6 +31,7 @@ pub mod status;
 pub mod storage;
 pub mod support;
 pub mod tenants;
+pub mod traefik;
 mod verbatim;
 pub mod volume_backups;
 mod words;

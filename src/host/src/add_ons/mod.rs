@@ -10,6 +10,8 @@ use serde_json::{Value, json};
 pub enum BuiltIn {
     /// A controller for Ingresses and the Gateway API, on the ports 80 and 443 of every node.
     Traefik,
+    /// Certificates from Let's Encrypt for the routes of Traefik. They renew themselves.
+    TraefikAcme,
 }
 
 /// Custom kinds of one API group that share their versions. The first version is the storage version.
@@ -35,6 +37,15 @@ impl BuiltIn {
     pub const fn name(self) -> &'static str {
         match self {
             Self::Traefik => "traefik",
+            Self::TraefikAcme => "traefik-acme",
+        }
+    }
+
+    /// The namespace of the add-on's Pods.
+    pub const fn namespace(self) -> &'static str {
+        match self {
+            Self::Traefik => "kube-system",
+            Self::TraefikAcme => "traefik-acme",
         }
     }
 
@@ -49,6 +60,7 @@ impl BuiltIn {
     pub fn render(self, has_crd: impl Fn(&str) -> bool) -> anyhow::Result<String> {
         let (objects, crds) = match self {
             Self::Traefik => (include_str!("traefik.yaml"), include_bytes!("traefik-crds.yaml")),
+            Self::TraefikAcme => return Ok(include_str!("traefik-acme.yaml").to_owned()),
         };
 
         let groups = Vec::<CrdGroup>::deserialize(document::yaml(crds)?.value)?;

@@ -58,6 +58,11 @@ spec:
       # The variables of its own Service would begin with TRAEFIK_ too.
       enableServiceLinks: false
       priorityClassName: system-cluster-critical
+      # A node answers on the two ports only if Traefik runs there, so it runs on servers too, as in k3s.
+      tolerations:
+        - {key: CriticalAddonsOnly, operator: Exists}
+        - {key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule}
+        - {key: node-role.kubernetes.io/master, operator: Exists, effect: NoSchedule}
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532

@@ -1,20 +1,21 @@
 //! Warnings about valid objects that have no effect in their cluster.
 
 use quilt_api_types::dns::{self, DnsSettings};
+use quilt_api_types::traefik::{self, ISSUER, PROXY};
 use quilt_objects::admission::warning::Topic;
 use quilt_objects::admission::{Host, Resource};
 use quilt_proto::Key;
-use quilt_values::field;
+use quilt_values::{field, well_known};
 use serde_json::Value;
 
 pub(super) fn warn_of_no_effect<H: Host>(host: &H, key: &Key, object: &Value) -> Result<(), H::Error> {
     let parts = key.parts();
     let warnings = match (parts.group, parts.resource) {
         ("", "configmaps") if (parts.namespace, parts.name) == dns::CONFIG_MAP => DnsSettings::read(object).1,
-        ("networking.k8s.io", "ingresses") => match check_ingress(host, object)? {
-            Some(warning) => vec![warning],
-            None => Vec::new(),
-        },
+        ("networking.k8s.io", "ingresses") => {
+            check_ingress(host, object)?.into_iter().chain(check_resolver(host, object)?).collect()
+        }
+        ("traefik.io", "ingressroutes" | "ingressroutetcps") => Vec::from_iter(check_resolver(host, object)?),
         _ => Vec::new(),
     };
 
@@ -45,4 +46,22 @@ fn check_ingress<H: Host>(host: &H, ingress: &Value) -> Result<Option<String>, H
     };
 
     Ok(Some(format!("the Ingress has no effect until a controller takes it, and {why}")))
+}
+
+/// Returns a warning if a route names a certificate resolver that the add-ons lack. Traefik only logs that. The
+/// settings of a Traefik that is not the add-on are unknown, so its routes get no warning.
+fn check_resolver<H: Host>(host: &H, route: &Value) -> Result<Option<String>, H::Error> {
+    let Some(name) = traefik::find_resolver(route) else { return Ok(None) };
+    let Some(proxy) = host.get(Resource::new("apps", "daemonsets"), PROXY.0, PROXY.1)? else { return Ok(None) };
+    let application = field::text(&proxy.value, &["metadata", "labels", well_known::APPLICATION]);
+    if application != Some("addon-traefik") || traefik::has_resolver(&proxy.value, name) {
+        return Ok(None);
+    }
+
+    let remedy = match host.get(Resource::new("apps", "deployments"), ISSUER.0, ISSUER.1)? {
+        Some(issuer) if traefik::has_resolver(&issuer.value, name) => return Ok(None),
+        Some(_) => "name the resolver \"letsencrypt\", or add yours to the Deployment traefik-acme/issuer",
+        None => "for the resolver \"letsencrypt\", run: quiltd addon enable traefik-acme",
+    };
+    Ok(Some(format!("Traefik has no certificate resolver {name:?}, so no certificate is issued or renewed; {remedy}")))
 }

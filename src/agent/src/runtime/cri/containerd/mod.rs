@@ -110,6 +110,11 @@ pub(crate) fn check_options(options: &ContainerOptions) -> Result<(), AgentError
     Registries::read(options.registries_file.as_deref()).map(drop)
 }
 
+/// Fails if an agent would refuse this file as its `--registries-file`.
+pub fn check_registries_file(file: &Path) -> Result<(), AgentError> {
+    Registries::read(Some(file)).map(drop)
+}
+
 /// The socket of the agent's own containerd.
 pub(crate) fn socket(data_dir: &Path) -> PathBuf {
     Paths::new(data_dir).socket()
