@@ -168,7 +168,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "src/cli/src/",
-        "reference man_pages completions setup config arguments host cluster migrate undo restore operator init dev ui envtest login \
+        "reference help man_pages completions setup config arguments host cluster migrate undo restore operator init dev ui envtest login \
          setup_token kubeconfig exec_credential proxy server agent tenant deletion node workload wait placement add_on manifest \
          history token status backup_status image version listing follow scope find confirm format client discovery",
     ),
@@ -176,7 +176,7 @@ const LAYERS: &[(&str, &str)] = &[
         "src/values/src/",
         "summary references manifest volumes event partial workload_rebalance disruption amounts document schedule size \
          stored label_selector node_rules labels condition status go_struct field_error canonical duration env_file phase field int_or_string \
-         jsonpath jwt stored_json parsed_size names quantity scan shorten time_zone timestamp well_known",
+         jsonpath jwt k3s stored_json parsed_size names quantity scan shorten time_zone timestamp well_known",
     ),
     (
         "src/server/src/",

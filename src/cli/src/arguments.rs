@@ -6,7 +6,7 @@
 
 use std::ffi::OsString;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, CommandFactory};
 use quilt_host::config::{self, Role, Setting, Settings};
@@ -25,7 +25,7 @@ pub(super) fn parse() -> anyhow::Result<ArgMatches> {
         Err(error) if error.kind() == ErrorKind::MissingRequiredArgument => {
             Cli::command().ignore_errors(true).get_matches_from(&words)
         }
-        Err(error) => error.exit(),
+        Err(error) => return Err(explain_flag_of_k3s(error, &words).unwrap_or_else(|| error.exit())),
     };
 
     let inner = innermost(&first);
@@ -58,6 +58,25 @@ pub(super) fn parse() -> anyhow::Result<ArgMatches> {
         return Ok(strict.unwrap_or_else(|error| error.exit()));
     }
     Ok(set_defaults(Cli::command(), &defaults).get_matches_from(words))
+}
+
+/// Returns a better error than clap's if a command that sets up or runs a service was given a flag of k3s. clap would
+/// suggest a flag that only looks similar.
+pub(super) fn explain_flag_of_k3s(error: &clap::Error, words: &[OsString]) -> Option<anyhow::Error> {
+    if error.kind() != ErrorKind::UnknownArgument {
+        return None;
+    }
+    let flag = error.get(ContextKind::InvalidArg)?.to_string();
+    let advice = config::k3s::find_advice(flag.strip_prefix('-')?)?;
+
+    let matches = Cli::command().ignore_errors(true).try_get_matches_from(words).ok()?;
+    let (name, inner) = matches.subcommand()?;
+    let command = match (name, inner.subcommand_name()) {
+        ("server" | "agent", None) => name.to_owned(),
+        ("setup", Some(verb @ ("host" | "server" | "agent"))) => format!("setup {verb}"),
+        _ => return None,
+    };
+    Some(hinted(Failure::Usage(format!("{flag} is a flag of k3s, and not of quiltd {command}")), advice))
 }
 
 /// The arguments of the last subcommand.

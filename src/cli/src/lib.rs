@@ -3,8 +3,8 @@
 //!
 //! Read the crate in this order:
 //!
-//! 1. This file lists the commands, and `arguments` completes a command line from configuration files and the stored
-//!    login.
+//! 1. This file lists the commands, and `help` arranges them by task. `arguments` completes a command line from
+//!    configuration files and the stored login.
 //! 2. `client` sends requests to the replicas, and `scope` chooses a tenant's cluster for them. `format`, `listing` and
 //!    `confirm` talk to the user.
 //! 3. `status` is a small command that shows how these fit together. Any other command can be read on its own.
@@ -27,6 +27,7 @@ mod exec_credential;
 mod find;
 mod follow;
 mod format;
+mod help;
 mod history;
 mod host;
 mod image;
@@ -67,10 +68,11 @@ use quilt_host::tls::files::ReplicaFiles;
 use quilt_host::{log, output, restart, signals};
 
 use crate::dev::command;
+use crate::help::ArrangeHelp;
 
 /// Highly available control plane for container hosts, with the Kubernetes API and the Quilt API.
 #[derive(Debug, Parser)]
-#[command(name = "quiltd", version = quilt_host::version::full(), max_term_width = 110, after_help = AFTER_HELP)]
+#[command(name = "quiltd", version = quilt_host::version::full(), max_term_width = 110, after_help = help::AFTER_HELP, arrange_help())]
 pub(crate) struct Cli {
     /// Log levels, in RUST_LOG syntax.
     #[arg(
@@ -85,11 +87,6 @@ pub(crate) struct Cli {
     #[command(subcommand)]
     command: Command,
 }
-
-const AFTER_HELP: &str = "Examples:\n  quiltd dev\n  quiltd setup server\n  quiltd status\n  quiltd workload create web --replicas 3 -- sleep 3600\n  \
-                          quiltd help backup restore\n\n\
-                          Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 unavailable or no leader, \
-                          5 refused as unsafe, 6 timeout.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -282,10 +279,11 @@ mod tests {
         }
     }
 
-    /// The examples in a command's help, each on one line.
-    fn examples(command: &clap::Command) -> Vec<String> {
+    /// The examples in a command's help, each on one line and without its comment.
+    pub(super) fn examples(command: &clap::Command) -> Vec<String> {
         let help = command.get_after_help().map(ToString::to_string).unwrap_or_default().replace(" \\\n   ", "");
-        help.lines().filter_map(|line| line.strip_prefix("  ")).map(str::to_owned).collect()
+        let lines = help.lines().filter_map(|line| line.strip_prefix("  "));
+        lines.map(|line| line.split(" # ").next().unwrap_or_default().trim_end().to_owned()).collect()
     }
 
     /// As with kubectl, connection flags may be given before and after the subcommand.

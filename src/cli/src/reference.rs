@@ -52,7 +52,8 @@ fn page() -> Result<String, std::fmt::Error> {
         }
 
         let is_own_option = |it: &&Arg| {
-            !it.is_positional() && !it.is_hide_set() && it.get_help_heading() != Some(super::setup::STORED_FLAGS)
+            let is_rare_setting = it.get_help_heading() == Some(super::setup::STORED_FLAGS);
+            !it.is_positional() && !it.is_hide_set() && !is_rare_setting && it.get_id() != "help"
         };
         let (global, options): (Vec<&Arg>, Vec<&Arg>) =
             command.get_arguments().filter(is_own_option).partition(|it| it.is_global_set());
@@ -66,7 +67,7 @@ fn page() -> Result<String, std::fmt::Error> {
         }
     });
 
-    let codes = super::AFTER_HELP.lines().last().unwrap_or_default();
+    let codes = super::help::AFTER_HELP.lines().last().unwrap_or_default();
     let mut page = INTRODUCTION.to_owned();
     writeln!(page, "| command | what it does |\n| --- | --- |\n{commands}\n{codes}")?;
     write!(page, "\n## Options of several commands\n\n{OPTIONS}{}{own}", shared.concat())?;

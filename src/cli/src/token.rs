@@ -14,11 +14,13 @@ use crate::listing::{cell, timestamp};
 
 const TOKENS: &str = "/api/admin/replica-tokens";
 
-/// Create, list and revoke replica tokens, with which new replicas join the control plane.
+/// Create, list and revoke replica tokens, for quiltd server --join. These are not the tokens for quiltd setup.
 ///
-/// A new replica joins with quiltd server --join URL --token-file FILE. The token contains the hash of the control
-/// plane's CA certificate, by which the new replica authenticates the control plane. The token is shown once; save it
-/// to a file.
+/// For a host, a node or a login, use quiltd setup token. For an API key, use quiltd tenant key or quiltd operator keys.
+///
+/// A replica token is for a replica that you start yourself, with quiltd server --join URL --token-file FILE. The token
+/// contains the hash of the control plane's CA certificate, by which the new replica authenticates the control plane.
+/// The token is shown once; save it to a file.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd token create --ca ca.crt --token-file admin.key > replica.token\n  quiltd token create --uses 2 --ttl 10m --ca ca.crt --token-file admin.key > replica.token\n  quiltd token revoke 7d1f... --ca ca.crt --token-file admin.key"
@@ -32,7 +34,7 @@ pub(crate) struct Token {
 
 #[derive(Debug, Subcommand)]
 enum TokenVerb {
-    /// Create and print a token with which new replicas join.
+    /// Create and print a token for quiltd server --join. For a host, use quiltd setup token host.
     #[command(
         after_help = "Examples:\n  quiltd token create --ca ca.crt --token-file admin.key > replica.token\n  quiltd token create --uses 2 --ttl 10m --ca ca.crt --token-file admin.key > replica.token"
     )]

@@ -214,6 +214,8 @@ pub struct InactiveKind {
     pub kind: String,
     pub group: String,
     pub objects: usize,
+    /// The part of these objects that has no effect, such as a label. Null if that is the whole object.
+    pub part: Option<String>,
     /// The feature level from which this release of quiltd acts on these objects. Null if it never does.
     pub active_from_level: Option<u32>,
 }
@@ -229,12 +231,13 @@ impl Inactive {
             lines.push("stored without effect: none".to_owned());
         }
 
-        for InactiveKind { kind, objects, active_from_level, .. } in kinds {
+        for InactiveKind { kind, objects, part, active_from_level, .. } in kinds {
+            let part = part.as_ref().map(|part| format!("{part} of ")).unwrap_or_default();
             let active = match active_from_level {
                 Some(level) => format!("active from feature level {level}"),
                 None => "not supported by this release".to_owned(),
             };
-            lines.push(format!("stored without effect: {objects} {kind}, {active}"));
+            lines.push(format!("stored without effect: {part}{objects} {kind}, {active}"));
         }
 
         if !complete {

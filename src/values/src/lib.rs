@@ -24,6 +24,7 @@ pub mod go_struct;
 pub mod int_or_string;
 pub mod jsonpath;
 pub mod jwt;
+pub mod k3s;
 pub mod label_selector;
 pub mod labels;
 pub mod manifest;

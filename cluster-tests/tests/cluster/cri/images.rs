@@ -14,10 +14,12 @@ const REGISTRY: &str = r#"mkdir -p /var/lib/private; cd /var/lib/private
     nginx -c "$PWD/nginx.conf" -g "pid $PWD/pid;"
     for n in 1 2; do scp registry.crt root@10.0.0.$n:/etc/; done"#;
 
-/// The agents' settings for the two ports. Only port 5444 has a login here; port 5443 needs a pull secret.
-const CONFIGS: &str = r#"configs:
+/// The agents' settings for the two ports. Only port 5444 has a login here; port 5443 needs a pull secret. Port 5444 is
+/// also the mirror of a registry that does not exist, whose images it has under other names.
+const CONFIGS: &str = r#"  renamed.invalid: {endpoint: ["https://10.0.0.254:5444"], rewrite: {"^team/web-(.*)": "library/$1"}}
+configs:
   "10.0.0.254:5443": {tls: {ca_file: /etc/registry.crt}}
-  "10.0.0.254:5444": {tls: {ca_file: /etc/registry.crt}, auth: {username: me, password: right-password}}
+  "https://10.0.0.254:5444/v2": {tls: {ca_file: /etc/registry.crt}, auth: {username: me, password: right-password}}
 "#;
 
 /// Shell functions for all scripts. All Pods run on host-1.
@@ -31,7 +33,7 @@ const PRELUDE: &str = r#"kubectl() { command kubectl -n images "$@"; }
     event() { until [[ $(events "$1") = *"$2"* ]]; do sleep 0.2; done; }"#;
 
 /// Scripts, each with the output that it must print.
-const CHECKS: [(&str, &str); 7] = [
+const CHECKS: [(&str, &str); 8] = [
     (
         r#"kubectl create namespace images > /dev/null; login wrong 10.0.0.254:5443 wrong-password
         run secret 10.0.0.254:5443/library/nginx:1.21 ', "imagePullSecrets": [{"name": "wrong"}, {"name": "right"}]'
@@ -45,6 +47,12 @@ const CHECKS: [(&str, &str); 7] = [
         { events secret; kubectl get pods -o json; ssh -n root@10.0.0.1 'cat /var/log/*.log /var/lib/*/containerd/*.log'; } |
             grep -c -e -password || true",
         "0",
+    ),
+    (
+        r#"run renamed renamed.invalid/team/web-nginx:1.22; ready renamed; image list | mawk '/invalid/ {print $1}'
+        name=$(kubectl get pod renamed -o 'jsonpath={.status.containerStatuses[0].imageID}'); echo "${name%@*}"
+        run again "$name" ', "containers": [{"name": "a", "image": "'"$name"'", "imagePullPolicy": "Always"}]'; ready again"#,
+        "renamed.invalid/team/web-nginx:1.22\nrenamed.invalid/team/web-nginx",
     ),
     (
         "delayed demo; image demo; ready demo; kubectl exec demo -- curl -sS --retry 9 --retry-all-errors localhost localhost:8080",

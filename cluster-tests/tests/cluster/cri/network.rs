@@ -34,7 +34,7 @@ const LEARN_MTU: &str = "busybox ping -c 2 -i 0.1 -W 1 -s 1470 $two || true; ip 
 
 /// Statements about the network, each with the script that checks it. `$one` and `$two` are the addresses of the Pods
 /// with these names.
-const STEPS: [(&str, &str); 8] = [
+const STEPS: [(&str, &str); 9] = [
     (
         "Pods reach each other with their own addresses, one way by VXLAN",
         r#"link_to() { ssh -n root@10.0.0.$1 "ip route get $2" | grep -o 'dev [^ ]*'; }
@@ -65,6 +65,15 @@ const STEPS: [(&str, &str); 8] = [
         expect dropped outside 10.0.0.1:$(node_port local)
         health() { curl -s -o /dev/null -w '%{http_code}' $1:$(get service/local .spec.healthCheckNodePort)/healthz; }
         expect 503 health 10.0.0.1; expect 200 health 10.0.0.2"#,
+    ),
+    (
+        "a load balancer answers only on the nodes of its pool",
+        r#"kubectl expose pod one --name pooled --type LoadBalancer --port 8090 --target-port 80
+        expect one outside 10.0.0.1:8090
+        kubectl label service pooled svccontroller.k3s.cattle.io/lbpool=inside
+        kubectl label node host-2 svccontroller.k3s.cattle.io/{enablelb=true,lbpool=inside}
+        kubectl label node host-1 svccontroller.k3s.cattle.io/enablelb=true
+        expect refused outside 10.0.0.1:8090; expect one outside 10.0.0.2:8090"#,
     ),
     ("a host port leads to its Pod", "expect one outside 10.0.0.1:8088; expect refused outside 10.0.0.2:8088"),
     (

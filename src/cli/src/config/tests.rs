@@ -86,3 +86,90 @@ fn every_flag_has_a_variable_and_others_are_reported() {
     let warnings = check_variables(&program, variables.into_iter().map(str::to_owned));
     assert_eq!(warnings, ["ignoring the unknown variable QUILTD_LISTN; did you mean QUILTD_LISTEN?"]);
 }
+
+/// The flags of `k3s server` and `k3s agent`, but for `--log`, which quiltd has with another meaning.
+const FLAGS_OF_K3S: &str = "advertise-address advertise-port agent-token agent-token-file alsologtostderr bind-address \
+    cluster-cidr cluster-dns cluster-domain cluster-init cluster-reset cluster-reset-restore-path config \
+    container-runtime-endpoint data-dir datastore-cafile datastore-certfile datastore-endpoint datastore-keyfile debug \
+    default-local-storage-path default-runtime disable disable-cloud-controller disable-default-registry-endpoint \
+    disable-helm-controller disable-kube-proxy disable-network-policy disable-scheduler docker egress-selector-mode \
+    embedded-registry enable-pprof etcd-arg etcd-disable-snapshots etcd-expose-metrics etcd-s3 etcd-s3-access-key \
+    etcd-s3-bucket etcd-s3-config-secret etcd-s3-endpoint etcd-s3-endpoint-ca etcd-s3-folder etcd-s3-insecure \
+    etcd-s3-proxy etcd-s3-region etcd-s3-secret-key etcd-s3-skip-ssl-verify etcd-s3-timeout etcd-snapshot-compress \
+    etcd-snapshot-dir etcd-snapshot-name etcd-snapshot-retention etcd-snapshot-schedule-cron flannel-backend \
+    flannel-cni-conf flannel-conf flannel-external-ip flannel-iface flannel-ipv6-masq helm-job-image https-listen-port \
+    image-credential-provider-bin-dir image-credential-provider-config image-service-endpoint kube-apiserver-arg \
+    kube-cloud-controller-manager-arg kube-controller-manager-arg kube-proxy-arg kube-scheduler-arg kubelet-arg \
+    lb-server-port node-external-dns node-external-ip node-internal-dns node-ip node-label node-name node-taint \
+    nonroot-devices pause-image prefer-bundled-bin private-registry protect-kernel-defaults resolv-conf rootless \
+    secrets-encryption secrets-encryption-provider selinux server service-cidr service-node-port-range \
+    servicelb-namespace snapshotter supervisor-metrics system-default-registry tls-san tls-san-security token token-file \
+    vmodule vpn-auth vpn-auth-file with-node-id write-kubeconfig write-kubeconfig-group write-kubeconfig-mode";
+
+/// Returns the error for a command line with a flag of k3s.
+fn explain(line: &str) -> Option<String> {
+    let words: Vec<_> = line.split(' ').map(std::ffi::OsString::from).collect();
+    let error = Cli::command().try_get_matches_from(&words).expect_err(line);
+    arguments::explain_flag_of_k3s(&error, &words).map(|error| exit::text(&error))
+}
+
+#[test]
+fn a_flag_of_k3s_names_its_replacement() {
+    for (line, advice) in [
+        ("quiltd setup host --server https://a:6443", "--join-file"),
+        ("quiltd setup host --node-name a --cluster-init", "leave it out"),
+        ("quiltd setup agent -t secret", "quiltd setup token"),
+        ("quiltd server --etcd-s3-bucket=a", "quiltd backup schedule --to"),
+        ("quiltd server --node-label a=b", "a setting of the node"),
+        ("quiltd agent --private-registry a.yaml", "--registries-file"),
+    ] {
+        assert!(explain(line).is_some_and(|text| text.contains(advice)), "{line}: {:?}", explain(line));
+    }
+
+    for line in ["quiltd status --server a", "quiltd setup host --servce-cidr a", "quiltd server token"] {
+        assert_eq!(explain(line), None, "{line}");
+    }
+}
+
+#[test]
+fn every_key_of_k3s_is_known_or_gets_advice() {
+    for role in [Role::Server, Role::Agent] {
+        let defaults = Settings::new(role, &Cli::command(), &ArgMatches::default());
+        for key in FLAGS_OF_K3S.split(' ') {
+            let parsed = file::parse(&mut defaults.clone(), Path::new("c"), &format!("{key}: a"), &Source::Flag);
+            let text = parsed.err().map(|error| exit::text(&error)).unwrap_or_default();
+            assert!(!text.contains("unknown key") || text.contains("a key of k3s\nhint: "), "{text}");
+        }
+    }
+}
+
+/// Advice names no flag or command that is missing.
+#[test]
+fn the_replacements_exist() {
+    let mut commands = Vec::new();
+    let mut flags = vec!["--help".to_owned(), "--install".to_owned()];
+    crate::tests::each(&Cli::command(), "quiltd", &mut |words, command| {
+        commands.push((words.to_owned(), command.is_subcommand_required_set()));
+        let names = command.get_arguments().filter_map(clap::Arg::get_long_and_visible_aliases).flatten();
+        flags.extend(names.map(|name| format!("--{name}")));
+    });
+
+    for advice in FLAGS_OF_K3S.split(' ').map(|key| quilt_host::config::k3s::find_advice(key).expect(key)) {
+        let words = advice.split([' ', ',', ':', ';', '.']);
+        for flag in words.filter(|word| word.starts_with("--")) {
+            assert!(flags.iter().any(|known| known == flag), "{flag}: {advice}");
+        }
+        if let Some(command) = advice.strip_prefix("use ").filter(|rest| rest.starts_with("quiltd ")) {
+            assert!(
+                commands.iter().any(|(words, is_group)| words == command || (!is_group && command.starts_with(words))),
+                "{advice}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_variable_of_k3s_gets_a_warning() {
+    let warnings = check_variables(&Cli::command(), ["K3S_URL", "K3S_OWN"].into_iter().map(str::to_owned));
+    assert!(matches!(&warnings[..], [one] if one.contains("--join-file")), "{warnings:?}");
+}

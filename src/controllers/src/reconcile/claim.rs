@@ -7,6 +7,7 @@
 //! The built-in provisioner serves only nodes with an *agent*: `quiltd agent`, which runs Pods in place of a kubelet.
 
 mod matching;
+mod provisioner;
 mod source;
 
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use quilt_values::volumes::{
 use quilt_values::well_known::{AGENT, HOSTNAME, LOCAL_VOLUMES};
 use serde_json::{Value, json};
 
+pub(crate) use self::provisioner::is_rancher_provisioner;
 use self::source::Source;
 use super::volume::set_phase;
 use crate::cache::object::{Object, Phase};
@@ -34,6 +36,8 @@ const PROVISIONER: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 const REQUEST: [&str; 4] = ["spec", "resources", "requests", "storage"];
 const EXTERNAL_PROVISIONING: &str = "ExternalProvisioning";
+const NEEDS_WAITING: &str = "the volume needs the node of a Pod, which is not scheduled before the claim is bound. Create \
+    the class again with volumeBindingMode WaitForFirstConsumer";
 const SOURCE_RETRY_SECS: u64 = 15;
 const NEEDS_AGENT: &str = "only nodes of quiltd agent serve this class. For kubelets, install a CSI driver or Rancher's \
     local-path-provisioner, and create the claim again with a StorageClass of that provisioner";
@@ -217,7 +221,9 @@ impl<'a> ClaimBinder<'a> {
 
         let has_selected_node = !wanted.selected_node.is_empty();
         let selected = has_selected_node.then_some(wanted.selected_node.as_str());
-        let found = if class.is_local() { source::find(self.view, self.claim)? } else { Ok(None) };
+        let node = selected.or_else(|| first_node.map(|node| node.name()));
+        let is_built_in = provisioner::is_built_in(self.view, &class, node);
+        let found = if is_built_in { source::find(self.view, self.claim)? } else { Ok(None) };
         let source = match found {
             Ok(source) => source,
             Err(reason) => {
@@ -230,12 +236,13 @@ impl<'a> ClaimBinder<'a> {
         };
 
         // If the claim clones another claim, provision it on the node of that source. Its Pods then have to run there.
-        let node = source.as_ref().and_then(Source::node).or(selected).or_else(|| first_node.map(|node| node.name()));
+        let node = source.as_ref().and_then(Source::node).or(node);
         match node {
             None if class.is_local() && has_only_kubelets(self.view) => self.report_failure(&stored_class, NEEDS_AGENT),
             None if class.needs_node() => self.report_waiting(),
-            Some(node) if class.is_local() => self.provision(&wanted, &stored_class, node, source.as_ref()),
-            _ => self.ask_provisioner(&class, node),
+            None if is_built_in => self.report_failure(&stored_class, NEEDS_WAITING),
+            Some(node) if is_built_in => self.provision(&wanted, &stored_class, node, source.as_ref()),
+            _ => self.ask_provisioner(&class, node)?,
         }
         Ok(())
     }
@@ -351,11 +358,13 @@ impl<'a> ClaimBinder<'a> {
     }
 
     /// Annotates the claim so that the external provisioner of its class creates a volume.
-    fn ask_provisioner(&mut self, class: &Class, node: Option<&str>) {
+    fn ask_provisioner(&mut self, class: &Class, node: Option<&str>) -> Result<(), LoadError> {
+        let advice = provisioner::advise(self.view, class)?.map(|advice| format!(" {advice}")).unwrap_or_default();
         let provisioner = &class.provisioner;
         if provisioner.starts_with("kubernetes.io/") {
-            let message = format!("no volume plugin matched name: {provisioner}");
-            return self.report(EventType::Warning, "ProvisioningFailed", message);
+            let message = format!("no volume plugin matched name: {provisioner}.{advice}");
+            self.report(EventType::Warning, "ProvisioningFailed", message);
+            return Ok(());
         }
 
         let is_asked = PROVISIONER.iter().any(|name| self.claim.annotation(name).is_some());
@@ -375,9 +384,10 @@ impl<'a> ClaimBinder<'a> {
         let message = format!(
             "Waiting for a volume to be created either by the external provisioner '{provisioner}' or manually by the \
              system administrator. If volume creation is delayed, please verify that the provisioner is running and \
-             correctly registered."
+             correctly registered.{advice}"
         );
         self.report(EventType::Normal, EXTERNAL_PROVISIONING, message);
+        Ok(())
     }
 
     /// Creates a volume for a directory of `node`, and binds the claim to it.
@@ -433,6 +443,15 @@ impl<'a> ClaimBinder<'a> {
         self.annotate(SELECTED_NODE, node.name());
         self.plan.create(key, volume);
         self.report(EventType::Normal, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
+
+        if field::map(&class.value, &["parameters"]).is_some_and(|parameters| !parameters.is_empty()) {
+            let message = format!(
+                "the parameters of StorageClass \"{}\" have no effect: the data is below the \
+                 --default-local-storage-path of the node's agent",
+                class.name()
+            );
+            self.report(EventType::Warning, "ParametersIgnored", message);
+        }
     }
 
     /// Warns if backups are requested for a volume that is not of the built-in provisioner. Agents back up only that

@@ -5,6 +5,8 @@
 //! condition's message. Any other address was written by another controller, and the Service is left to that
 //! controller.
 
+pub(crate) mod labels;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -15,6 +17,7 @@ use quilt_values::well_known::{API_SERVICE, INTERNAL_GROUP};
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
+use self::labels::NodeChoice;
 use crate::cache::Cluster;
 pub(crate) use crate::cache::markers::LOAD_BALANCER_CONDITION as CONDITION;
 use crate::cache::object::{NodeNetwork, Object, Port, Ready};
@@ -22,8 +25,6 @@ use crate::plan::{EventType, ObjectReference, Plan, Write};
 use crate::typed::{self, Loaded, WholeObject, kind};
 use crate::view::{LoadError, ReconcileContext, View};
 
-/// The label of nodes whose addresses no Service gets.
-pub(crate) const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const INGRESS: [&str; 3] = ["status", "loadBalancer", "ingress"];
 /// The maximum number of nodes whose addresses one Service gets. The list of addresses is sent to every node whenever
 /// an endpoint changes, so it must not grow with the cluster.
@@ -57,6 +58,30 @@ struct Carrier<'a> {
     network: &'a NodeNetwork,
 }
 
+impl Carrier<'_> {
+    fn is_among(&self, addresses: &BTreeSet<Ipv4Addr>) -> bool {
+        self.network.addresses.iter().any(|own| addresses.contains(own))
+    }
+}
+
+/// The Services that hold each port, each with its nodes. A port has several holders only in different pools.
+#[derive(Default)]
+struct Holders<'a>(BTreeMap<Port, Vec<(NodeChoice<'a>, &'a Object)>>);
+
+impl<'a> Holders<'a> {
+    fn add(&mut self, ports: &BTreeSet<Port>, choice: NodeChoice<'a>, service: &'a Object) {
+        for port in ports {
+            self.0.entry(port.clone()).or_default().push((choice, service));
+        }
+    }
+
+    /// Names the Service that holds the port on some of the chosen nodes.
+    fn find(&self, port: &Port, choice: NodeChoice<'a>) -> Option<String> {
+        let (_, holder) = self.0.get(port)?.iter().find(|(other, _)| choice.overlaps(*other))?;
+        Some(format!("Service {}/{}", holder.namespace(), holder.name()))
+    }
+}
+
 /// The addresses of a Service, or the reason and the message for why it has none.
 type Outcome = Result<Vec<Ipv4Addr>, (&'static str, String)>;
 
@@ -68,24 +93,27 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
         .filter_map(|node| Some(Carrier { node, ready: node.node()?.ready, network: node.node()?.network.as_deref()? }))
         .collect();
 
+    let cluster_choice = NodeChoice::of_cluster(view);
     let mut services = Vec::new();
     for object in view.cluster.resource("", "services", "") {
         let balancer = object.service().and_then(|service| service.balancer);
         if balancer.is_some_and(|balancer| balancer.is_managed || !carriers.is_empty()) {
             let Some(service) = view.load_current_as::<kind::Service>(object)? else { return Ok(plan) };
-            services.push((object, service));
+            services.push((object, cluster_choice.for_service(object), service));
         }
     }
 
     // Sort by precedence for ports: a Service that already has its ports keeps them, and among the other Services the
-    // oldest comes first.
-    services.sort_by_cached_key(|(object, service)| (!has_its_ports(service.fields()), object.created));
+    // oldest comes first. A Service that has left its pool does not take a port from one that is served in another.
+    services.sort_by_cached_key(|(object, choice, service)| {
+        (!has_its_ports(service.fields()), !is_served_in_pool(&carriers, *choice, service.fields()), object.created)
+    });
 
     let api = view.load_named::<kind::Endpoints>(API_SERVICE.0, API_SERVICE.1)?;
     let api_subsets = api.as_ref().map(|api| api.fields().subsets()).unwrap_or_default();
 
-    let mut holders = BTreeMap::<Port, String>::new();
-    for (object, mut service) in services {
+    let mut holders = Holders::default();
+    for (object, choice, mut service) in services {
         if plan.is_full() {
             break;
         }
@@ -93,7 +121,6 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
         let before = service.value["status"].clone();
         let placeholder = placeholder(view, &service)?;
         let is_foreign = placeholder.is_none() && has_foreign_address(service.fields());
-        let holder = format!("Service {}/{}", object.namespace(), object.name());
         let served_ports = list_served_ports(service.fields());
 
         let group = plan.begin_group();
@@ -113,16 +140,16 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
             }
         } else {
             let ports = ports_of(service.fields());
-            let outcome = match check_ports(service.fields(), &ports, &holders) {
+            let outcome = match check_ports(service.fields(), &ports, choice, &holders) {
                 Ok(()) => {
                     // The Service holds its ports also while it waits for a node, so that a rollout does not give them to
                     // another Service.
-                    holders.extend(ports.iter().map(|port| (port.clone(), holder.clone())));
-                    choose_addresses(view, &carriers, object, service.fields(), &ports, api_subsets)
+                    holders.add(&ports, choice, object);
+                    choose_addresses(view, &carriers, choice, object, service.fields(), &ports, api_subsets)
                 }
                 Err(conflict) => Err(conflict),
             };
-            write_status(&mut plan, &mut service, &ports, outcome, context.now);
+            write_status(&mut plan, &mut service, &ports, outcome, choice.check_pool(view, object), context.now);
         }
 
         if service.value["status"] != before {
@@ -135,7 +162,7 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
         if plan.admit_group(group, view, context.now)?.is_some() && !is_foreign {
             // Admission has refused the new status. Keep the ports of the stored status reserved, because the nodes go
             // on serving them.
-            holders.extend(served_ports.into_iter().map(|port| (port, holder.clone())));
+            holders.add(&served_ports, choice, object);
         }
     }
 
@@ -156,6 +183,20 @@ fn has_its_ports(service: typed::Service<'_>) -> bool {
         return condition::get(service.json(), CONDITION).is_some_and(|condition| condition["reason"] == NO_NODE);
     }
     ports_of(service).is_subset(&list_served_ports(service))
+}
+
+/// Whether the Service has a pool, and an address of a node in it.
+fn is_served_in_pool(carriers: &[Carrier<'_>], choice: NodeChoice<'_>, service: typed::Service<'_>) -> bool {
+    if !matches!(choice, NodeChoice::Pool(_)) {
+        return false;
+    }
+
+    let listed = list_addresses(service);
+    carriers.iter().any(|carrier| choice.allows(carrier.node) && carrier.is_among(&listed))
+}
+
+fn list_addresses(service: typed::Service<'_>) -> BTreeSet<Ipv4Addr> {
+    ingress_addresses(service).filter_map(|ip| ip.parse().ok()).collect()
 }
 
 fn list_served_ports(service: typed::Service<'_>) -> BTreeSet<Port> {
@@ -187,10 +228,11 @@ fn has_foreign_address(service: typed::Service<'_>) -> bool {
 
 /// Checks that no port is reserved, held by another Service, or in the range of node ports without being its own
 /// `nodePort`. The error has the condition's reason and message.
-fn check_ports(
+fn check_ports<'a>(
     service: typed::Service<'_>,
     ports: &BTreeSet<Port>,
-    holders: &BTreeMap<Port, String>,
+    choice: NodeChoice<'a>,
+    holders: &Holders<'a>,
 ) -> Result<(), (&'static str, String)> {
     let is_own_node_port =
         |number: u16| service.ports().iter().any(|port| port["port"] == number && port["nodePort"] == number);
@@ -198,7 +240,7 @@ fn check_ports(
     for port in ports {
         let reserved = RESERVED.iter().find(|(protocol, number, _)| port.is(protocol, *number)).map(|(.., user)| *user);
         let node_ports = (NODE_PORTS.contains(&port.number) && !is_own_node_port(port.number)).then_some("node ports");
-        if let Some(user) = reserved.or(node_ports).or_else(|| holders.get(port).map(String::as_str)) {
+        if let Some(user) = reserved.or(node_ports).map(str::to_owned).or_else(|| holders.find(port, choice)) {
             return Err((PORT_TAKEN, format!("Port {port} of the nodes is taken by {user}; choose another port")));
         }
     }
@@ -210,12 +252,13 @@ fn check_ports(
 fn choose_addresses(
     view: &View<'_>,
     carriers: &[Carrier<'_>],
+    choice: NodeChoice<'_>,
     object: &Object,
     service: typed::Service<'_>,
     ports: &BTreeSet<Port>,
     api_subsets: &[Value],
 ) -> Outcome {
-    let allowed = carriers.iter().filter(|carrier| !carrier.node.labels.contains_key(EXCLUDED));
+    let allowed = carriers.iter().filter(|carrier| choice.allows(carrier.node));
     let is_free = |carrier: &&Carrier<'_>| !ports.iter().any(|port| uses_port(view, carrier, port, api_subsets));
     let with_endpoints = nodes_with_endpoints(view, object, service);
     let ready = allowed.clone().filter(|carrier| carrier.ready == Ready::Yes);
@@ -226,8 +269,8 @@ fn choose_addresses(
     if chosen.is_empty() {
         // Fall back to the nodes in the Service's status that send no heartbeats. They may only be cut off from the
         // control plane, and go on serving.
-        let listed: BTreeSet<Ipv4Addr> = ingress_addresses(service).filter_map(|ip| ip.parse().ok()).collect();
-        let is_listed = |carrier: &&Carrier<'_>| carrier.network.addresses.iter().any(|own| listed.contains(own));
+        let listed = list_addresses(service);
+        let is_listed = |carrier: &&Carrier<'_>| carrier.is_among(&listed);
         chosen = allowed.filter(|carrier| carrier.ready == Ready::Unknown).filter(is_listed).filter(is_free).collect();
     }
 
@@ -240,7 +283,7 @@ fn choose_addresses(
     }
 
     let why = match (ready.count(), serving.count()) {
-        (0, _) => format!("No node that runs containers is ready and without the label {EXCLUDED}"),
+        (0, _) => choice.describe_lack(),
         (_, 0) => "No node has a ready endpoint, and externalTrafficPolicy is Local".to_owned(),
         _ => "On every node, one of the ports is taken by the API, the agent, or the hostPort of a Pod".to_owned(),
     };
@@ -284,11 +327,13 @@ fn set_condition(service: &mut Value, reason: &str, message: &str, now: Timestam
     condition::set(service, new)
 }
 
+/// Writes the addresses and the condition. `pool_warning` says why the pool of the Service is ignored, if it is.
 fn write_status(
     plan: &mut Plan,
     service: &mut Loaded<kind::Service>,
     ports: &BTreeSet<Port>,
     outcome: Outcome,
+    pool_warning: Option<String>,
     now: Timestamp,
 ) {
     let reference = ObjectReference::from_object("v1", "Service", &service.value);
@@ -309,13 +354,21 @@ fn write_status(
     let ingress = addresses.iter().map(|address| json!({"ip": address, "ipMode": "VIP", "ports": ports}));
     field::set(&mut service.value, &INGRESS, ingress.collect::<Vec<_>>());
 
-    let message = format!("Served at {}", addresses.iter().map(Ipv4Addr::to_string).collect::<Vec<_>>().join(", "));
+    let mut message = format!("Served at {}", addresses.iter().map(Ipv4Addr::to_string).collect::<Vec<_>>().join(", "));
     if !condition::is_true(&service.value, CONDITION) {
         if !service.fields().load_balancer_ip().is_empty() {
             let ignored = "spec.loadBalancerIP has no effect; use spec.externalIPs for another address".to_owned();
             plan.record_event(reference.clone(), EventType::Warning, "LoadBalancerIPIgnored", ignored);
         }
-        plan.record_event(reference, EventType::Normal, "EnsuredLoadBalancer", message.clone());
+        plan.record_event(reference.clone(), EventType::Normal, "EnsuredLoadBalancer", message.clone());
     }
-    set_condition(&mut service.value, ASSIGNED, &message, now);
+
+    // The condition repeats the warning, so that its Event is recorded only when something has changed.
+    if let Some(warning) = &pool_warning {
+        message += &format!(" ({warning})");
+    }
+    let is_changed = set_condition(&mut service.value, ASSIGNED, &message, now);
+    if is_changed && let Some(warning) = pool_warning {
+        plan.record_event(reference, EventType::Warning, "PoolIgnored", warning);
+    }
 }

@@ -18,7 +18,7 @@ use quilt_objects::rules::system_objects;
 use quilt_objects::rules::system_objects::addresses::{IP_ADDRESSES, SERVICE_CIDRS};
 use quilt_objects::rules::system_objects::served::{API_SERVICES, AUTOMANAGED};
 use quilt_proto::Key;
-use quilt_values::well_known;
+use quilt_values::{k3s, well_known};
 
 use crate::cache::markers::{CLUSTER_ROLES, NODE_LEASES, RBAC_GROUP, is_node_lease};
 use crate::cache::object::{Facts, Labels, Object, Owner, Phase};
@@ -218,13 +218,13 @@ fn queue_load_balancers(cluster: &Cluster, into: &mut BTreeSet<Work>) {
     queue_key(Controller::LoadBalancer, load_balancer::key(cluster), into);
 }
 
-/// Whether a change concerns a Service of the type `LoadBalancer`, a node that carries the traffic of such Services, or
-/// a Pod with host ports. A change of such a Pod does not count if the Pod keeps its node and neither ends nor begins
-/// to be deleted.
+/// Whether a change concerns a Service of the type `LoadBalancer`, a node that carries the traffic of such Services or
+/// restricts them by its label, or a Pod with host ports. A change of such a Pod does not count if the Pod keeps its
+/// node and neither ends nor begins to be deleted.
 fn affects_load_balancers(change: &Change) -> bool {
     let is_affected = |object: &Arc<Object>| match &object.facts {
         Facts::Service(service) => service.balancer.is_some(),
-        Facts::Node(node) => node.network.is_some(),
+        Facts::Node(node) => node.network.is_some() || object.labels.contains_key(k3s::ENABLE_LB),
         Facts::Pod(pod) => !pod.host_ports.is_empty(),
         _ => false,
     };

@@ -9,6 +9,7 @@ use super::{Work, queue_key};
 use crate::cache::object::{Facts, Object};
 use crate::cache::{Change, Cluster};
 use crate::reconcile::attachment::MANAGED;
+use crate::reconcile::claim::is_rancher_provisioner;
 use crate::view::work::Controller;
 
 pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
@@ -64,6 +65,10 @@ pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
             into.extend(volumes.map(|volume| (Controller::Volume, volume.key.clone())));
         }
         ("storage.k8s.io", "storageclasses") => wake_claims(cluster, "", into),
+        // The built-in provisioner takes over the claims that have waited for this Deployment.
+        ("apps", "deployments") if is_gone && change.before.as_deref().is_some_and(is_rancher_provisioner) => {
+            wake_claims(cluster, "", into);
+        }
         ("storage.k8s.io", "volumeattributesclasses") => release_attributes_classes(cluster, into),
         _ => {}
     }

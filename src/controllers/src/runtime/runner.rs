@@ -703,6 +703,7 @@ fn read_settings(shared: &Shared, record: &[u8]) -> Settings {
         service_range: record.service_cidr.as_deref().and_then(crate::view::ip_range::Range::parse),
         rules: Rules::at(replica.feature_level()),
         written_conditions: replica.is_active(Feature::WrittenConditions),
+        k3s_conventions: replica.is_active(Feature::K3sConventions),
         pod_security_floor: record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default(),
         history_window_secs: history_window.map_or(defaults.history_window_secs, |window| window.as_secs()),
         epoch: replica.status().epoch,

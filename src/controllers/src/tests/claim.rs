@@ -3,6 +3,7 @@
 //! the Pod that deletes that directory. A node's *agent* is Quilt's counterpart of the kubelet.
 
 use quilt_proto::Key;
+use quilt_values::k3s::LOCAL_PATH;
 use quilt_values::volumes::{ATTRIBUTES_PROTECTION, SELECTED_NODE};
 use quilt_values::well_known::{DEFAULT_CLASS, LOCAL_VOLUMES};
 use serde_json::{Value, json};
@@ -509,4 +510,81 @@ fn a_directory_that_is_handed_to_a_larger_claim_keeps_its_data() {
     assert!(world.all("", "pods").is_empty(), "no Pod deletes the directory");
     assert_eq!(phase(&world, &volume), "Bound");
     assert_eq!(super::status(&world, &key)["capacity"]["storage"], "2Gi");
+}
+
+/// Returns a world with the node `n1` and a class of Rancher's provisioner, and a claim of that class.
+fn world_with_class_of_k3s() -> (World, Key) {
+    let mut world = World::new();
+    world.node("n1");
+    add_waiting_class(&mut world, LOCAL_PATH);
+    let key = claim(&mut world, "ReadWriteOnce", "1Gi");
+    (world, key)
+}
+
+fn change_class(world: &mut World, field: &str, value: &Value) {
+    world.change(&World::key("storage.k8s.io", "storageclasses", "", "fast"), |class| class[field] = value.clone());
+}
+
+#[test]
+fn a_class_of_k3s_gets_a_directory() {
+    let (mut world, key) = world_with_class_of_k3s();
+    change_class(&mut world, "reclaimPolicy", &json!("Retain"));
+    change_class(&mut world, "parameters", &json!({"nodePath": "/data"}));
+    select_node(&mut world, &key, "n1");
+
+    assert_eq!(phase(&world, &key), "Bound");
+    let (_, volume) = world.all("", "persistentvolumes").remove(0);
+    assert_eq!(volume["spec"]["csi"]["driver"], LOCAL_VOLUMES);
+    assert_eq!(volume["spec"]["persistentVolumeReclaimPolicy"], "Retain");
+    assert!(world.events.iter().any(|event| event.reason == "ParametersIgnored"));
+}
+
+#[test]
+fn a_class_of_k3s_is_left_to_its_own_provisioner_while_that_is_installed() {
+    let (mut world, key) = world_with_class_of_k3s();
+    let deployment = World::key("apps", "deployments", "default", "local-path-provisioner");
+    let labels = json!({"app": "provisioner"});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main"}]}});
+    world.put(&deployment, json!({"spec": {"replicas": 0, "selector": {"matchLabels": labels}, "template": template}}));
+    select_node(&mut world, &key, "n1");
+    assert_eq!(reasons(&world, &key), ["ExternalProvisioning"]);
+
+    world.delete(&deployment);
+    world.settle();
+    assert_eq!(phase(&world, &key), "Bound");
+}
+
+#[test]
+fn a_class_of_k3s_gets_no_directory_on_a_kubelet_or_before_the_upgrade() {
+    let obstacles: [fn(&mut World); 2] = [
+        |world| world.change(&World::key("", "nodes", "", "n1"), |node| node["metadata"]["labels"] = json!({})),
+        |world| world.settings.k3s_conventions = false,
+    ];
+    for add_obstacle in obstacles {
+        let (mut world, key) = world_with_class_of_k3s();
+        add_obstacle(&mut world);
+        select_node(&mut world, &key, "n1");
+        assert_eq!(reasons(&world, &key), ["ExternalProvisioning"]);
+    }
+}
+
+#[test]
+fn a_class_of_k3s_has_to_wait_for_a_pod() {
+    let (mut world, key) = world_with_class_of_k3s();
+    change_class(&mut world, "volumeBindingMode", &json!("Immediate"));
+    world.settle();
+    assert_eq!(reasons(&world, &key), ["ProvisioningFailed"]);
+}
+
+#[test]
+fn a_claim_whose_provisioner_seems_missing_learns_of_the_built_in_one() {
+    let mut world = World::new();
+    add_waiting_class(&mut world, "driver.longhorn.io");
+    let key = claim(&mut world, "ReadWriteOnce", "1Gi");
+    select_node(&mut world, &key, "n1");
+    let is_advised = |world: &World| world.plan(Controller::Claim, &key).events[0].message.contains(LOCAL_VOLUMES);
+    assert!(is_advised(&world));
+
+    world.put(&World::key("storage.k8s.io", "csidrivers", "", "driver.longhorn.io"), json!({"spec": {}}));
+    assert!(!is_advised(&world));
 }

@@ -2,6 +2,7 @@
 
 use quilt_objects::admission::review::Operation;
 use quilt_proto::Key;
+use quilt_values::k3s::{ENABLE_LB, LB_POOL};
 use quilt_values::status::Status;
 use quilt_values::well_known::{INTERNAL_GROUP, POD_NETWORK};
 use serde_json::{Value, json};
@@ -9,7 +10,8 @@ use serde_json::{Value, json};
 use super::dependent_writes::{allow_and_retry, refuse};
 use super::{condition, status};
 use crate::plan::EventType;
-use crate::reconcile::load_balancer::{CONDITION, EXCLUDED};
+use crate::reconcile::load_balancer::CONDITION;
+use crate::reconcile::load_balancer::labels::EXCLUDED;
 use crate::view::work::Controller;
 use crate::world::World;
 
@@ -236,4 +238,93 @@ fn a_port_stays_taken_while_the_status_of_its_holder_is_refused() {
 
     allow_and_retry(&mut world);
     assert_eq!(addresses(&mut world, &waiting), ["10.0.0.1"]);
+}
+
+fn label(world: &mut World, object: &Key, name: &str, value: &str) {
+    world.change(object, |object| object["metadata"]["labels"][name] = json!(value));
+}
+
+/// Returns a world in which `n1` is in the pool `inside`, and `n2` in the pool `outside`.
+fn world_with_pools() -> World {
+    let (mut world, nodes) = world_with_two_nodes();
+    for (node, pool) in nodes.iter().zip(["inside", "outside"]) {
+        label(&mut world, node, ENABLE_LB, "true");
+        label(&mut world, node, LB_POOL, pool);
+    }
+    world
+}
+
+fn pooled_balancer(world: &mut World, name: &str, pool: &str) -> Key {
+    let service = balancer(world, name, 443);
+    label(world, &service, LB_POOL, pool);
+    service
+}
+
+#[test]
+fn the_label_of_one_node_leaves_out_all_others() {
+    let (mut world, [first, _]) = world_with_two_nodes();
+    let web = balancer(&mut world, "web", 80);
+    assert_eq!(addresses(&mut world, &web), BOTH);
+
+    // Any value on any node does that, even on one that carries no traffic.
+    label(&mut world, &World::key("", "nodes", "", "processes"), ENABLE_LB, "false");
+    assert_eq!(addresses(&mut world, &web), NONE);
+    let message = status(&world, &web)["conditions"][0]["message"].to_string();
+    assert!(message.contains("enablelb=true"), "{message}");
+
+    label(&mut world, &first, ENABLE_LB, "true");
+    assert_eq!(addresses(&mut world, &web), ["10.0.0.1"]);
+}
+
+#[test]
+fn each_pool_has_its_own_ports() {
+    let mut world = world_with_pools();
+    let inside = pooled_balancer(&mut world, "inside", "inside");
+    let outside = pooled_balancer(&mut world, "outside", "outside");
+    let nowhere = pooled_balancer(&mut world, "nowhere", "other");
+    assert_eq!(addresses(&mut world, &inside), ["10.0.0.1"]);
+    assert_eq!(addresses(&mut world, &outside), ["10.0.0.2"]);
+    assert_eq!(addresses(&mut world, &nowhere), NONE);
+
+    let second = pooled_balancer(&mut world, "second", "inside");
+    let everywhere = balancer(&mut world, "everywhere", 443);
+    world.settle();
+    assert_eq!(condition(&world, &second, CONDITION).1, "PortTaken");
+    assert_eq!(condition(&world, &everywhere, CONDITION).1, "PortTaken");
+}
+
+#[test]
+fn a_service_that_changes_its_pool_takes_no_port_away() {
+    for new_pool in ["outside", ""] {
+        let mut world = world_with_pools();
+        let old = pooled_balancer(&mut world, "old", "inside");
+        world.pass(1, &[]);
+        let holder = pooled_balancer(&mut world, "web", "outside");
+        world.settle();
+
+        label(&mut world, &old, LB_POOL, new_pool);
+        assert_eq!(addresses(&mut world, &old), NONE, "{new_pool}");
+        assert_eq!(addresses(&mut world, &holder), ["10.0.0.2"], "{new_pool}");
+    }
+}
+
+#[test]
+fn a_pool_without_enabled_nodes_is_ignored_with_one_warning() {
+    let (mut world, [first, _]) = world_with_two_nodes();
+    label(&mut world, &first, LB_POOL, "inside");
+    let web = balancer(&mut world, "web", 80);
+    world.settle();
+
+    label(&mut world, &web, LB_POOL, "inside");
+    assert_eq!(addresses(&mut world, &web), BOTH);
+    assert_eq!(condition(&world, &web, CONDITION).1, "Assigned");
+    assert_eq!(world.events.iter().filter(|event| event.reason == "PoolIgnored").count(), 1);
+}
+
+#[test]
+fn the_labels_of_k3s_wait_for_the_upgrade() {
+    let mut world = world_with_pools();
+    world.settings.k3s_conventions = false;
+    let web = pooled_balancer(&mut world, "web", "inside");
+    assert_eq!(addresses(&mut world, &web), BOTH);
 }

@@ -136,6 +136,8 @@ pub struct Settings {
     /// Whether controllers may store conditions about lost nodes, such as that their Pods are not ready. That requires
     /// every replica to be of a release that also clears these conditions again.
     pub written_conditions: bool,
+    /// Whether the labels of k3s choose the nodes of load balancers, and claims for its provisioner get volumes.
+    pub k3s_conventions: bool,
     /// The Pod Security level that no namespace goes below.
     pub pod_security_floor: Level,
     /// The time for which the data of a deleted PersistentVolumeClaim is kept.
@@ -157,6 +159,7 @@ impl Default for Settings {
             service_range: None,
             rules: Rules::LATEST,
             written_conditions: true,
+            k3s_conventions: true,
             pod_security_floor: Level::Privileged,
             history_window_secs: 3_600,
             epoch: 0,

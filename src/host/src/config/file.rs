@@ -10,7 +10,7 @@ use clap::builder::{BoolishValueParser, PossibleValue, TypedValueParser};
 use clap::{Arg, ArgAction, Command};
 use serde_json::Value;
 
-use super::{Setting, Settings, Source, find_nearest, is_switch};
+use super::{Setting, Settings, Source, find_nearest, is_switch, k3s};
 use crate::exit::{self, Failure, hinted};
 use crate::{input, log, output};
 
@@ -88,10 +88,7 @@ pub fn parse(settings: &mut Settings, path: &Path, text: &str, source: &Source) 
             let place = format!("{name}:{number}");
 
             let Some(setting) = settings.all.iter_mut().find(|setting| has_name(setting, key)) else {
-                let nearest = find_nearest(key, settings.all.iter().map(Setting::key));
-                let nearest = nearest.map(|key| format!("; did you mean '{key}'?")).unwrap_or_default();
-                let error = anyhow::anyhow!("{place}: unknown key '{}'{nearest}", output::printable(key));
-                return Err(hinted(error, format!("the keys are the flags in quiltd {} --help", settings.role.name())));
+                return Err(refuse_unknown(settings, &place, key));
             };
 
             let is_new = seen.insert(setting.key().to_owned());
@@ -120,6 +117,18 @@ pub fn parse(settings: &mut Settings, path: &Path, text: &str, source: &Source) 
         }
     }
     Ok(())
+}
+
+fn refuse_unknown(settings: &Settings, place: &str, key: &str) -> anyhow::Error {
+    let problem = format!("{place}: unknown key '{}'", output::printable(key));
+    if let Some(advice) = k3s::find_advice(key) {
+        return hinted(anyhow::anyhow!("{problem}, which is a key of k3s"), advice);
+    }
+
+    let nearest = find_nearest(key, settings.all.iter().map(Setting::key));
+    let nearest = nearest.map(|key| format!("; did you mean '{key}'?")).unwrap_or_default();
+    let hint = format!("the keys are the flags in quiltd {} --help", settings.role.name());
+    hinted(anyhow::anyhow!("{problem}{nearest}"), hint)
 }
 
 /// Converts a YAML scalar into the values that the flag takes. `written` is the text that contains the scalar in the

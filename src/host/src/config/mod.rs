@@ -3,6 +3,7 @@
 //! is no second schema.
 
 pub mod file;
+pub mod k3s;
 mod running;
 
 use std::collections::BTreeSet;
@@ -223,7 +224,7 @@ fn find_nearest<'a>(wrong: &str, names: impl Iterator<Item = &'a str>) -> Option
     rated.filter(|(likeness, _)| *likeness > 0.7).max_by(|one, two| one.0.total_cmp(&two.0)).map(|(_, name)| name)
 }
 
-/// Returns a warning for each unknown variable that begins with `QUILTD_`.
+/// Returns a warning for each unknown variable that begins with `QUILTD_`, and for each variable of k3s.
 pub fn check_variables(program: &Command, variables: impl Iterator<Item = String>) -> Vec<String> {
     let mut known = BTreeSet::new();
     let mut commands = vec![program];
@@ -233,7 +234,7 @@ pub fn check_variables(program: &Command, variables: impl Iterator<Item = String
     }
 
     let warning = |variable: String| {
-        let name = variable.strip_prefix("QUILTD_")?;
+        let Some(name) = variable.strip_prefix("QUILTD_") else { return k3s::check_variable(&variable) };
         if known.contains(name) || OTHER_VARIABLES.split(' ').any(|other| other == name) {
             return None;
         }

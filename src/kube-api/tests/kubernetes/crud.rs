@@ -412,6 +412,11 @@ async fn warnings_about_fields_without_effect() {
     let status = json!({"status": {"conditions": []}});
     assert!(warnings(plane.patch(&format!("{path}/status"), MERGE, &status).await).is_empty());
 
+    let mut labelled = deployment("labelled", 1);
+    labelled["metadata"]["labels"] = json!({"svccontroller.k3s.cattle.io/enablelb": "true"});
+    let found = warnings(plane.post(DEPLOYMENTS, &labelled).await);
+    assert!(matches!(&found[..], [one] if one.contains("it acts only as a label of a Node")), "{found:?}");
+
     let mut claiming = deployment("d", 1);
     claiming["spec"]["template"]["spec"]["resourceClaims"] = json!([{"name": "device", "resourceClaimName": "d"}]);
     let expected = ["299 - \"spec.template.spec.resourceClaims has no effect here yet, and the Pod does not start\""];

@@ -1,20 +1,58 @@
-//! Counts objects that are stored but have no effect, because this control plane does not implement their kind. Users
-//! may expect an effect, and after an upgrade of quiltd the objects may suddenly have one.
+//! Counts objects that are stored but have no effect, because this control plane does not implement their kind or a
+//! part of them. Users may expect an effect, and after an upgrade of quiltd the objects may suddenly have one.
 
 use quilt_api_types::status::{Inactive, InactiveKind};
+use quilt_kube_api::store;
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::system_objects::is_cluster_object;
-use quilt_proto::{Key, KeyPrefix};
+use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::{Feature, Limit, ReadError, Replica, View};
+use quilt_values::{field, k3s};
+use serde_json::Value;
 
-/// The group and plural of each kind that may be without effect, and the feature that implements the kind; `None` if
-/// this release does not implement it.
+/// What has no effect in an object.
+#[derive(Clone, Copy)]
+enum Part {
+    Whole,
+    Label(&'static str),
+    Provisioner(&'static str),
+}
+
+impl Part {
+    fn is_in(self, record: &Record) -> bool {
+        // Few objects have the text, so only those are parsed.
+        let parse_with = |text: &str| {
+            let has_text = store::contains(&record.value, text.as_bytes());
+            if has_text { serde_json::from_slice(&record.value).unwrap_or_default() } else { Value::Null }
+        };
+
+        match self {
+            Self::Whole => true,
+            Self::Label(name) => field::get(&parse_with(name), &["metadata", "labels", name]).is_some(),
+            Self::Provisioner(name) => parse_with(name)["provisioner"] == name,
+        }
+    }
+
+    fn describe(self) -> Option<String> {
+        match self {
+            Self::Whole => None,
+            Self::Label(name) => Some(format!("the label {name}")),
+            Self::Provisioner(name) => Some(format!("the provisioner {name}")),
+        }
+    }
+}
+
+/// The group and plural of each kind that may be without effect, the part that is, and the feature that implements that
+/// part; `None` if this release does not implement it.
 ///
-/// Only kinds on which Kubernetes' own control plane acts belong here. When a kind is implemented, add its feature to
+/// Only what the control plane of Kubernetes or k3s acts on belongs here. When it is implemented, add its feature to
 /// its entry. Remove the entry once all releases of quiltd that can run together in one control plane have the feature.
-const KINDS: &[(&str, &str, Option<Feature>)] = &[
-    ("flowcontrol.apiserver.k8s.io", "flowschemas", None),
-    ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations", None),
+const KINDS: &[(&str, &str, Part, Option<Feature>)] = &[
+    ("", "nodes", Part::Label(k3s::ENABLE_LB), Some(Feature::K3sConventions)),
+    ("", "services", Part::Label(k3s::LB_POOL), Some(Feature::K3sConventions)),
+    ("flowcontrol.apiserver.k8s.io", "flowschemas", Part::Whole, None),
+    ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations", Part::Whole, None),
+    ("storage.k8s.io", "storageclasses", Part::Provisioner(k3s::LOCAL_PATH), Some(Feature::K3sConventions)),
 ];
 
 /// The count stops after this many objects.
@@ -25,24 +63,30 @@ const PAGE: Limit = Limit { records: 500, bytes: 1 << 20 };
 
 /// Counts objects without effect, given the features that are active now. Blocks while it reads the state.
 pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadError> {
+    count_at_level(view, replica.feature_level())
+}
+
+fn count_at_level(view: &View, level: u32) -> Result<Inactive, ReadError> {
     let kinds: Vec<_> =
-        KINDS.iter().filter(|(_, _, feature)| !feature.is_some_and(|feature| replica.is_active(feature))).collect();
+        KINDS.iter().filter(|(.., feature)| !feature.is_some_and(|feature| feature.is_active_at(level))).collect();
     let mut counts = vec![0; kinds.len()];
     let mut objects = 0;
     let mut ranges = 0;
 
     let clusters =
         KeyPrefix::resource("", "quilt.sh", "clusters").map_err(|error| ReadError::Storage(error.to_string()))?;
-    let complete = visit_records(view, &clusters, |cluster| {
-        for (count, (group, resource, _)) in counts.iter_mut().zip(&kinds) {
+    let complete = visit_records(view, &clusters, |cluster, _| {
+        for (count, (group, resource, part, _)) in counts.iter_mut().zip(&kinds) {
             ranges += 1;
             let Ok(prefix) = KeyPrefix::resource(cluster.parts().name, group, resource) else { continue };
-            let counted = visit_records(view, &prefix, |key| {
+            let counted = visit_records(view, &prefix, |key, record| {
                 objects += 1;
 
                 // Built-in objects do not count, since no user expects an effect from them.
                 let parts = key.parts();
-                *count += usize::from(!is_cluster_object(parts.group, parts.resource, parts.name));
+                let is_built_in =
+                    matches!(part, Part::Whole) && is_cluster_object(parts.group, parts.resource, parts.name);
+                *count += usize::from(!is_built_in && part.is_in(record));
                 Ok(objects < OBJECTS_MAX)
             });
 
@@ -58,10 +102,11 @@ pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadErro
     })?;
 
     let counted = kinds.into_iter().zip(counts).filter(|(_, objects)| *objects > 0);
-    let kinds = counted.map(|((group, resource, feature), objects)| InactiveKind {
+    let kinds = counted.map(|((group, resource, part, feature), objects)| InactiveKind {
         kind: registry().stored(group, resource).map_or(*resource, |kind| &*kind.kind).to_owned(),
         group: (*group).to_owned(),
         objects,
+        part: part.describe(),
         active_from_level: feature.map(Feature::level),
     });
     Ok(Inactive { kinds: kinds.collect(), complete })
@@ -71,13 +116,13 @@ pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadErro
 fn visit_records(
     view: &View,
     prefix: &KeyPrefix,
-    mut visit: impl FnMut(&Key) -> Result<bool, ReadError>,
+    mut visit: impl FnMut(&Key, &Record) -> Result<bool, ReadError>,
 ) -> Result<bool, ReadError> {
     let mut after: Option<Key> = None;
     loop {
         let page = view.scan(prefix, after.as_ref(), PAGE)?;
-        for (key, _) in &page.records {
-            if !visit(key)? {
+        for (key, record) in &page.records {
+            if !visit(key, record)? {
                 return Ok(false);
             }
         }
@@ -103,10 +148,10 @@ mod tests {
     /// Every listed kind exists, and is listed once.
     #[test]
     fn the_list_of_kinds_is_valid() {
-        for (group, resource, _) in KINDS {
+        for (group, resource, ..) in KINDS {
             assert!(registry().stored(group, resource).is_some(), "{group} {resource}");
         }
-        assert!(KINDS.is_sorted_by_key(|(group, resource, _)| (group, resource)));
+        assert!(KINDS.is_sorted_by_key(|(group, resource, ..)| (group, resource)));
     }
 
     /// Objects are counted in all clusters. Pods, which have an effect, and objects of a deleted cluster are not.
@@ -139,14 +184,39 @@ mod tests {
         let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
         let inactive = count(&replica, &view).expect("counted");
 
-        let flows = json!({"kind": "FlowSchema", "group": FLOWS, "objects": 601, "active_from_level": null});
-        let levels =
-            json!({"kind": "PriorityLevelConfiguration", "group": FLOWS, "objects": 1, "active_from_level": null});
+        let flows =
+            json!({"kind": "FlowSchema", "group": FLOWS, "objects": 601, "part": null, "active_from_level": null});
+        let levels = json!({"kind": "PriorityLevelConfiguration", "group": FLOWS, "objects": 1, "part": null, "active_from_level": null});
         assert_eq!(json!(inactive), json!({"kinds": [flows, levels], "complete": true}));
         assert_eq!(
             inactive.describe()[1],
             "stored without effect: 1 PriorityLevelConfiguration, not supported by this release"
         );
+        replica.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn what_k3s_acts_on_is_counted_until_the_upgrade() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let put = |cluster: &str, group: &str, resource: &str, name: &str, object: Value| {
+            Op::put(&Key::new(cluster, group, resource, "", name).expect("valid"), object.to_string())
+        };
+        let objects = vec![
+            put("a", "", "nodes", "labelled", json!({"metadata": {"labels": {(k3s::ENABLE_LB): "true"}}})),
+            put("a", "", "nodes", "annotated", json!({"metadata": {"annotations": {(k3s::ENABLE_LB): "true"}}})),
+            put("a", "storage.k8s.io", "storageclasses", "local-path", json!({"provisioner": k3s::LOCAL_PATH})),
+        ];
+        for ops in [vec![put("", "quilt.sh", "clusters", "a", json!({}))], objects] {
+            replica.propose(Txn::new(vec![], ops), DEADLINE).await.expect("applied");
+        }
+
+        let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
+        let expected = [
+            "stored without effect: the label svccontroller.k3s.cattle.io/enablelb of 1 Node, active from feature level 4",
+            "stored without effect: the provisioner rancher.io/local-path of 1 StorageClass, active from feature level 4",
+        ];
+        assert_eq!(count_at_level(&view, 3).expect("counted").describe(), expected);
+        assert!(count(&replica, &view).expect("counted").kinds.is_empty());
         replica.shutdown().await;
     }
 }

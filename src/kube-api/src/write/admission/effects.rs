@@ -8,7 +8,14 @@ use quilt_proto::Key;
 use quilt_values::{field, well_known};
 use serde_json::Value;
 
-pub(super) fn warn_of_no_effect<H: Host>(host: &H, key: &Key, object: &Value) -> Result<(), H::Error> {
+use super::k3s;
+
+pub(super) fn warn_of_no_effect<H: Host>(
+    host: &H,
+    key: &Key,
+    old: Option<&Value>,
+    object: &Value,
+) -> Result<(), H::Error> {
     let parts = key.parts();
     let warnings = match (parts.group, parts.resource) {
         ("", "configmaps") if (parts.namespace, parts.name) == dns::CONFIG_MAP => DnsSettings::read(object).1,
@@ -19,7 +26,7 @@ pub(super) fn warn_of_no_effect<H: Host>(host: &H, key: &Key, object: &Value) ->
         _ => Vec::new(),
     };
 
-    for warning in warnings {
+    for warning in warnings.into_iter().chain(k3s::list_warnings(key, old, object)) {
         host.warn(Topic::NoEffect, warning);
     }
     Ok(())

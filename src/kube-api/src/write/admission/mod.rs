@@ -7,6 +7,7 @@
 pub(crate) mod configured;
 mod effects;
 pub(crate) mod escalation;
+mod k3s;
 pub(crate) mod node_restriction;
 mod parameters;
 mod reserved;
@@ -28,7 +29,7 @@ use quilt_objects::kinds::Kind;
 use quilt_objects::rules::hooks::default_service_account;
 use quilt_objects::rules::validate::Rules;
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Record, Revision};
-use quilt_raft::{Limit, View};
+use quilt_raft::{Feature, Limit, View};
 use quilt_values::field;
 use quilt_values::status::Status;
 use serde_json::Value;
@@ -100,7 +101,12 @@ pub(super) fn plan(
     let charged = chain::admit(&mut host, &request, &mut object)?;
 
     if part == Part::Main && write.store().api_only.is_none() {
-        effects::warn_of_no_effect(&host, key, &object)?;
+        effects::warn_of_no_effect(&host, key, request.old, &object)?;
+        if !replica.is_active(Feature::K3sConventions)
+            && let Some(warning) = k3s::check_before_upgrade(key, &object)
+        {
+            host.warn(Topic::NoEffect, warning);
+        }
     }
 
     let write_op = match (host.outcome, stored) {

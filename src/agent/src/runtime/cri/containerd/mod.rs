@@ -16,7 +16,7 @@ pub(crate) use host::check_host;
 pub(crate) use paths::Paths;
 pub(crate) use pause::REGISTRY as PAUSE_REGISTRY;
 pub(crate) use quilt_network::find_program;
-pub(crate) use registries::Registries;
+pub(crate) use registries::{Registries, Rewritten};
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

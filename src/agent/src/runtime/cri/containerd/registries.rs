@@ -1,5 +1,8 @@
 //! [`Registries`]: parses `--registries-file`, which has the format of k3s' `registries.yaml`, and writes the
 //! `hosts.toml` files that containerd reads instead.
+//!
+//! containerd cannot rewrite the names of images. So the mirrors of an entry with `rewrite` also form a registry of their
+//! own, under a name that exists only in these files, and the agent pulls the rewritten name from that registry.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,6 +13,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quilt_durable as durable;
 use quilt_values::document::{self, DecodeError};
+use regex::Regex;
 use reqwest::Url;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -21,14 +25,33 @@ use crate::runtime::cri::api::AuthConfig;
 
 /// The name that stands for every registry without an entry of its own.
 const ANY: &str = "*";
+/// The host that serves the images of Docker Hub.
+const HUB_API: &str = "registry-1.docker.io";
 
 /// Mirrors, TLS settings and logins, keyed by the `host:port` of a registry.
 #[derive(Default)]
 pub(crate) struct Registries {
     mirrors: BTreeMap<String, Vec<Url>>,
+    rewrites: BTreeMap<String, Rewrite>,
     /// The TLS settings, as lines for a `hosts.toml`.
     tls: BTreeMap<String, String>,
     logins: BTreeMap<String, AuthConfig>,
+}
+
+/// The `rewrite` of an entry of `mirrors`.
+struct Rewrite {
+    /// The name of the registry that consists of the `endpoints`.
+    registry: String,
+    /// The mirrors that have the images under rewritten names. There is at least one.
+    endpoints: Vec<Url>,
+    /// The patterns with their replacements.
+    rules: Vec<(Regex, String)>,
+}
+
+/// The repository from which containerd gets an image whose name a rule rewrites.
+pub(crate) struct Rewritten {
+    pub(crate) registry: String,
+    pub(crate) path: String,
 }
 
 /// A value in the file, with its *place*: the path of keys that leads to it. Errors name the place and never quote the
@@ -65,15 +88,51 @@ impl<'a> Field<'a> {
 
     /// Returns the entries of a mapping whose keys are registries.
     fn registries(&self) -> Result<Vec<(String, Self)>, String> {
-        let entry = |name: &str| {
+        let mut entries: Vec<(String, Self)> = Vec::new();
+        for key in self.keys()? {
+            if key.contains('@') {
+                return Err(self.error("a key has a login in it; expected a host, with the login in its auth"));
+            }
+
+            // Of a URL, only the host counts.
+            let url = key.strip_prefix("https://").or_else(|| key.strip_prefix("http://"));
+            let name = url.and_then(|rest| rest.split('/').next()).unwrap_or(key);
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte));
             let is_host = is_plain && !name.starts_with('.') && Url::parse(&format!("https://{name}")).is_ok();
-            if !is_host && name != ANY {
-                return Err(self.get(name).error("expected a host such as registry.example.com:5000, or \"*\""));
+            if !is_host && key != ANY {
+                return Err(self.get(key).error("expected a host such as registry.example.com:5000, or \"*\""));
             }
-            Ok((name.to_owned(), self.get(name)))
+            if entries.iter().any(|(other, _)| other == name) {
+                return Err(self.get(key).error(&format!("another key names {name} too; keep one")));
+            }
+            entries.push((name.to_owned(), self.get(key)));
+        }
+        Ok(entries)
+    }
+
+    fn rules(&self) -> Result<Vec<(Regex, String)>, String> {
+        let parse = |pattern: &str| {
+            let rule = self.get(pattern);
+            let regex = Regex::new(pattern).map_err(|_| rule.error("expected a regular expression as the key"))?;
+            Ok((regex, rule.text()?.unwrap_or_default().to_owned()))
         };
-        self.keys()?.into_iter().map(entry).collect()
+        self.keys()?.into_iter().map(parse).collect()
+    }
+
+    /// Returns the endpoints other than the registry itself, where a rewritten name might be a stranger's image. As in
+    /// k3s, an endpoint with a port or a path counts as another.
+    fn endpoints_besides(&self, registry: &str) -> Result<Vec<Url>, String> {
+        let mut others = Vec::new();
+        for (url, written) in self.endpoints()?.into_iter().zip(self.value.as_array().into_iter().flatten()) {
+            let is_itself = url.scheme() == "https"
+                && api_host(url.authority()) == api_host(registry)
+                && matches!(url.path().trim_end_matches('/'), "" | "/v2")
+                && !written.as_str().is_some_and(|text| text.contains(":443"));
+            if !is_itself {
+                others.push(url);
+            }
+        }
+        Ok(others)
     }
 
     fn text(&self) -> Result<Option<&'a str>, String> {
@@ -193,8 +252,7 @@ impl Registries {
             Field { place: String::new(), value: &document.value }.fields(["mirrors", "configs"])?;
         let mut registries = Self::default();
         for (name, mirror) in mirrors.registries()? {
-            let [endpoint] = mirror.fields(["endpoint"])?;
-            registries.mirrors.insert(name, endpoint.endpoints()?);
+            registries.add_mirror(name, &mirror)?;
         }
 
         for (name, config) in configs.registries()? {
@@ -204,10 +262,11 @@ impl Registries {
                 if name == ANY {
                     return Err(auth.error("a login is for one registry: name its host"));
                 }
-                let host = api_host(&name);
-                // With this address, the runtime sends the login to no other host.
-                let server_address = format!("https://{host}");
-                registries.logins.insert(host.to_owned(), AuthConfig { server_address, ..login });
+                for host in list_api_hosts(&name) {
+                    // With this address, the runtime sends the login to no other host.
+                    let server_address = format!("https://{host}");
+                    registries.logins.insert(host.to_owned(), AuthConfig { server_address, ..login.clone() });
+                }
             }
 
             if !tls.value.is_null() {
@@ -216,6 +275,31 @@ impl Registries {
         }
 
         Ok(registries)
+    }
+
+    fn add_mirror(&mut self, name: String, mirror: &Field<'_>) -> Result<(), String> {
+        let [endpoint, rewrite] = mirror.fields(["endpoint", "rewrite"])?;
+
+        let rules = rewrite.rules()?;
+        if !rules.is_empty() {
+            let endpoints = endpoint.endpoints_besides(&name)?;
+            if endpoints.is_empty() {
+                return Err(rewrite.error("it applies only to mirrors: add an endpoint, or write the port of this one"));
+            }
+            let registry = format!("rewritten-{}.invalid", self.rewrites.len() + 1);
+            self.rewrites.insert(name.clone(), Rewrite { registry, endpoints, rules });
+        }
+
+        self.mirrors.insert(name, endpoint.endpoints()?);
+        Ok(())
+    }
+
+    /// Applies the first rule that matches `path`, the name of an image without its registry and its tag.
+    pub(crate) fn rewrite(&self, registry: &str, path: &str) -> Option<Rewritten> {
+        let rewrite = self.rewrites.get(if self.mirrors.contains_key(registry) { registry } else { ANY })?;
+        let (pattern, replacement) = rewrite.rules.iter().find(|(pattern, _)| pattern.is_match(path))?;
+        let path = pattern.replace_all(path, replacement.as_str()).into_owned();
+        Some(Rewritten { registry: rewrite.registry.clone(), path })
     }
 
     fn mirrors(&self, registry: &str) -> &[Url] {
@@ -232,21 +316,36 @@ impl Registries {
 
     /// Returns the `hosts.toml` of a registry: its mirrors are tried in order, and then the registry itself.
     fn hosts(&self, registry: &str) -> String {
-        let tls = |host: &str| self.tls.get(host).or_else(|| self.tls.get(ANY)).map_or("", String::as_str);
+        format!("{}{}", self.tls(registry), self.format_tables(self.mirrors(registry)))
+    }
 
-        let table = |url: &Url| {
-            let path = url.path().trim_end_matches('/');
-            format!(
-                "[host.{}]\ncapabilities = [\"pull\", \"resolve\"]\noverride_path = {}\n{}",
-                quoted(url.as_str().trim_end_matches('/')),
-                !path.is_empty() && !path.ends_with("/v2"),
-                if url.scheme() == "https" { tls(url.authority()) } else { "" }
-            )
-        };
+    /// Returns the `hosts.toml` of the registry of a rewrite. The last mirror takes the place of the registry itself.
+    fn rewritten_hosts(&self, rewrite: &Rewrite) -> String {
+        let Some((last, others)) = rewrite.endpoints.split_last() else { return String::new() };
+        format!("server = {}\n{}{}", quote_url(last), self.format_settings(last), self.format_tables(others))
+    }
 
-        let tables: String = self.mirrors(registry).iter().map(table).collect();
+    fn tls(&self, host: &str) -> &str {
+        // A URL leaves out its default port.
+        let own = self.tls.get(host).or_else(|| self.tls.get(&format!("{host}:443")));
+        own.or_else(|| self.tls.get(ANY)).map_or("", String::as_str)
+    }
+
+    fn format_settings(&self, mirror: &Url) -> String {
+        let path = mirror.path().trim_end_matches('/');
+        format!(
+            "capabilities = [\"pull\", \"resolve\"]\noverride_path = {}\n{}",
+            !path.is_empty() && !path.ends_with("/v2"),
+            if mirror.scheme() == "https" { self.tls(mirror.authority()) } else { "" }
+        )
+    }
+
+    fn format_tables(&self, mirrors: &[Url]) -> String {
         // Write an empty `host` table if there are no mirrors, because containerd 1.6 ignores a file without one.
-        format!("{}{}", tls(registry), if tables.is_empty() { "[host]\n" } else { &tables })
+        if mirrors.is_empty() {
+            return "[host]\n".to_owned();
+        }
+        mirrors.iter().map(|url| format!("[host.{}]\n{}", quote_url(url), self.format_settings(url))).collect()
     }
 
     /// Replaces the directory that containerd reads at each pull.
@@ -255,7 +354,8 @@ impl Registries {
 
         let names = self.mirrors.keys().chain(self.tls.keys());
         let files = names.map(|name| (if name == ANY { "_default" } else { name.as_str() }, self.hosts(name)));
-        for (name, hosts) in files.chain([(pause::REGISTRY, format!("[host.\"http://{pause}\"]\n"))]) {
+        let rewritten = self.rewrites.values().map(|rewrite| (&*rewrite.registry, self.rewritten_hosts(rewrite)));
+        for (name, hosts) in files.chain(rewritten).chain([(pause::REGISTRY, format!("[host.\"http://{pause}\"]\n"))]) {
             let directory = directory.join(name);
             durable::private_directory(&directory)
                 .and_then(|()| durable::replace_unsynced(&directory.join("hosts.toml"), hosts.as_bytes()))
@@ -265,8 +365,21 @@ impl Registries {
     }
 }
 
+fn quote_url(url: &Url) -> String {
+    quoted(url.as_str().trim_end_matches('/'))
+}
+
+/// Returns the spellings of the host that a login is for, as the URL of a mirror or the name of an image may have them.
+fn list_api_hosts(name: &str) -> Vec<&str> {
+    match (api_host(name), name.strip_suffix(":443")) {
+        (HUB_API, _) => vec![HUB_API, "index.docker.io"],
+        (host, Some(without_port)) => vec![host, without_port],
+        (host, None) => vec![host],
+    }
+}
+
 fn api_host(registry: &str) -> &str {
-    if matches!(registry, "docker.io" | "index.docker.io") { "registry-1.docker.io" } else { registry }
+    if matches!(registry, "docker.io" | "index.docker.io") { HUB_API } else { registry }
 }
 
 #[cfg(test)]
@@ -315,17 +428,76 @@ configs:
         assert!(logins("c.example.com").is_empty());
     }
 
+    fn parse(file: &str) -> Registries {
+        Registries::parse(file.as_bytes(), Path::new("/")).expect("valid")
+    }
+
+    #[test]
+    fn a_key_of_configs_may_be_the_url_of_its_endpoint() {
+        for (url, host) in [
+            ("https://index.docker.io/v2", "index.docker.io"),
+            ("https://a.example.com:5000/", "a.example.com:5000"),
+            ("https://a.example.com:443", "a.example.com"),
+        ] {
+            let config = "{auth: {username: me, password: word}, tls: {insecure_skip_verify: true}}";
+            let registries =
+                parse(&format!("mirrors: {{docker.io: {{endpoint: ['{url}']}}}}\nconfigs: {{'{url}': {config}}}"));
+            assert_eq!(registries.logins("docker.io")[0].server_address, format!("https://{host}"));
+            assert!(registries.hosts("docker.io").ends_with("skip_verify = true\n"), "{url}");
+        }
+    }
+
+    const REWRITES: &str = r#"
+mirrors:
+  docker.io:
+    endpoint: ["http://a.example.com", "https://registry-1.docker.io", "https://b.example.com/v2/hub"]
+    rewrite: {"^team/(.*)": "copies/team-$1"}
+  "*": {endpoint: ["c.example.com"], rewrite: {"^(.+)$": "all/${1}"}}
+  quay.io: {endpoint: ["c.example.com"]}
+"#;
+
+    #[test]
+    fn names_are_rewritten_by_the_entry_of_their_registry() {
+        let registries = parse(REWRITES);
+        for (registry, path, expected) in [
+            ("docker.io", "team/app", Some("copies/team-app")),
+            ("docker.io", "library/nginx", None),
+            ("ghcr.io", "team/app", Some("all/team/app")),
+            ("quay.io", "team/app", None),
+        ] {
+            let rewritten = registries.rewrite(registry, path).map(|rewritten| rewritten.path);
+            assert_eq!(rewritten.as_deref(), expected, "{registry}/{path}");
+        }
+    }
+
+    #[test]
+    fn a_rewritten_name_is_never_pulled_from_the_registry_itself() {
+        let registries = parse(REWRITES);
+        let pull = r#"capabilities = ["pull", "resolve"]"#;
+        assert_eq!(
+            registries.rewritten_hosts(&registries.rewrites["docker.io"]),
+            format!(
+                "server = \"https://b.example.com/v2/hub\"\n{pull}\noverride_path = true\n\
+                 [host.\"http://a.example.com\"]\n{pull}\noverride_path = false\n"
+            )
+        );
+    }
+
     #[test]
     fn errors_name_the_field_and_no_password() {
         for (file, expected) in [
             ("mirror: {}", "mirror: unknown field, expected mirrors, configs"),
             ("[]", "the document: expected a mapping"),
-            ("mirrors: {docker.io: {rewrite: {}}}", "mirrors.docker.io.rewrite: unknown field, expected endpoint"),
+            ("mirrors: {a: {rewrites: {}}}", "mirrors.a.rewrites: unknown field, expected endpoint, rewrite"),
+            ("mirrors: {a: {endpoint: [b], rewrite: {'(': c}}}", "mirrors.a.rewrite.(: expected a regular expression"),
+            ("mirrors: {a: {endpoint: [a], rewrite: {b: c}}}", "mirrors.a.rewrite: it applies only to mirrors"),
             ("mirrors: {a: {endpoint: 'https://b'}}", "mirrors.a.endpoint: expected a list of URLs"),
             ("mirrors: {a: {endpoint: ['https://me:4711@b']}}", "mirrors.a.endpoint: expected a list of URLs"),
             ("mirrors: {a: {endpoint: ['ftp://b']}}", "mirrors.a.endpoint: expected a list of URLs"),
             ("mirrors: {'..': {}}", "mirrors...: expected a host"),
-            ("configs: {'https://a': {}}", "configs.https://a: expected a host"),
+            ("configs: {'ftp://a': {}}", "configs.ftp://a: expected a host"),
+            ("configs: {'https://me:4711@a': {}}", "configs: a key has a login in it"),
+            ("configs: {a: {}, 'https://a/v2': {}}", "configs.https://a/v2: another key names a too"),
             ("configs: {a: {auth: {username: me, password: 4711}}}", "configs.a.auth.password: expected a string"),
             ("configs: {a: {auth: {password: '4711'}}}", "configs.a.auth: username and password need each other"),
             ("configs: {a: {auth: {password: *4711}}}", "line 1, column"),

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `reference`, `logins` | parse the name of an image, and choose the logins for it |
 //! | `pulls`, `backoff` | run pulls, and delay them after failures |
+//! | `rename` | gives an image from a mirror with `rewrite` its own name |
 //! | `collect` | removes unused images |
 //! | `store`, `archive` | import, list and remove images for the command line |
 //! | `oci`, `demo` | build images in memory |
@@ -17,6 +18,7 @@ mod logins;
 pub(super) mod oci;
 mod pulls;
 mod reference;
+mod rename;
 mod store;
 
 pub use demo::{DEMO_NAMES, import_demo};

@@ -9,9 +9,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tracing::Instrument;
 
+use super::reference::Reference;
+use super::rename::rename;
 use crate::runtime::cri::api::{AuthConfig, ImageSpec, PullImageRequest, containerd};
 use crate::runtime::cri::client::{Client, is_unavailable};
-use crate::runtime::cri::containerd::Registries;
+use crate::runtime::cri::containerd::{Registries, Rewritten};
 
 const PARALLEL_MAX: usize = 4;
 /// How long a pull may run without a check of its progress. After this time it goes on only while downloads advance,
@@ -89,7 +91,7 @@ impl Pulls {
         let request = request.clone();
         let work = async move {
             let result = tokio::select! {
-                result = pulls.try_logins(&request) => Some(result),
+                result = pulls.run(&request) => Some(result),
                 () = abandoned(&progress) => None,
             };
             pulls.running().retain(|(other, _)| *other != request);
@@ -100,10 +102,48 @@ impl Pulls {
         receiver
     }
 
-    async fn try_logins(&self, request: &PullRequest) -> Result<Pulled, PullError> {
+    async fn run(&self, request: &PullRequest) -> Result<Pulled, PullError> {
         let _slot = self.slots.acquire().await;
         let start = Instant::now();
+        let finish = |image_id| Pulled { image_id, duration: start.elapsed() };
 
+        let mut earlier_failure = String::new();
+        if let Ok(wanted) = Reference::parse(&request.image)
+            && let Some(rewritten) = self.registries.rewrite(&request.registry, &wanted.path)
+        {
+            match self.pull_rewritten(request, &wanted, &rewritten).await {
+                Ok(image_id) => return Ok(finish(image_id)),
+                Err(error) if error.is_transient => return Err(error),
+                Err(error) => earlier_failure = format!("as {} from the mirrors: {}; ", rewritten.path, error.message),
+            }
+        }
+
+        let pulled = self.try_logins(request, &request.image).await;
+        pulled.map(finish).map_err(|error| PullError { message: earlier_failure + &error.message, ..error })
+    }
+
+    /// Pulls an image from the mirrors under its rewritten name, and stores it under its own. Returns its ID.
+    async fn pull_rewritten(
+        &self,
+        request: &PullRequest,
+        wanted: &Reference,
+        rewritten: &Rewritten,
+    ) -> Result<String, PullError> {
+        let name = wanted.with_repository(&rewritten.registry, &rewritten.path);
+        let name =
+            name.map_err(|why| PullError { message: format!("{why}; correct the rewrite"), is_transient: false })?;
+        let image_id = self.try_logins(request, &name.to_string()).await?;
+
+        match rename(&self.client, &image_id, &name, wanted).await {
+            Ok(()) => Ok(image_id),
+            Err(status) => {
+                Err(PullError { message: status.message().to_owned(), is_transient: is_unavailable(&status) })
+            }
+        }
+    }
+
+    /// Pulls `image` with the logins for the request, and returns its ID.
+    async fn try_logins(&self, request: &PullRequest, image: &str) -> Result<String, PullError> {
         let logins = request.logins.iter().map(|RegistryLogin { username, password, .. }| AuthConfig {
             username: username.clone(),
             password: password.clone(),
@@ -116,7 +156,7 @@ impl Pulls {
 
         let mut errors = Vec::new();
         for auth in logins {
-            let pull = PullImageRequest { image: Some(ImageSpec { image: request.image.clone() }), auth };
+            let pull = PullImageRequest { image: Some(ImageSpec { image: image.to_owned() }), auth };
             let mut images = self.client.images();
             let stalled = async {
                 sleep(UNCHECKED_TIME).await;
@@ -128,9 +168,7 @@ impl Pulls {
             };
 
             match answer {
-                Some(Ok(pulled)) => {
-                    return Ok(Pulled { image_id: pulled.into_inner().image_ref, duration: start.elapsed() });
-                }
+                Some(Ok(pulled)) => return Ok(pulled.into_inner().image_ref),
                 Some(Err(status)) if is_unavailable(&status) => {
                     return Err(PullError { message: status.message().to_owned(), is_transient: true });
                 }

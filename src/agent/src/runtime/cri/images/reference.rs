@@ -42,6 +42,16 @@ impl Reference {
         Ok(Self { registry: registry.to_owned(), path: format!("{library}{path}"), version })
     }
 
+    pub(super) fn with_digest(&self, digest: &str) -> Self {
+        Self { version: format!("@{digest}"), ..self.clone() }
+    }
+
+    /// Returns the name of the same version in another repository.
+    pub(super) fn with_repository(&self, registry: &str, path: &str) -> Result<Self, &'static str> {
+        let moved = Self::parse(&format!("{registry}/{path}{}", self.version))?;
+        if moved.path == path { Ok(moved) } else { Err(INVALID) }
+    }
+
     /// Whether the tag is `latest`. Kubernetes pulls such an image at every start by default.
     pub(super) fn is_latest(&self) -> bool {
         self.version == ":latest"

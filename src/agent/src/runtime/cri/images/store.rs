@@ -21,8 +21,8 @@ use crate::runtime::cri::client::{Client, once};
 use crate::runtime::cri::containerd::{PAUSE_REGISTRY, Paths, find_program, uses_overlays};
 
 /// How long an imported image may take to become visible. containerd's CRI plugin learns of an import by an event.
-const VISIBLE_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const VISIBLE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub struct ImageStore {

@@ -224,7 +224,7 @@ impl Restore {
         let existing = state.claims.get(claim);
         let original = state.claims.get(&Claim::new(&backup.namespace, &backup.claim));
         let new = build_claim(claim, existing.or(original), backup);
-        if state.find_class(Some(&new)).is_none_or(|class| class["provisioner"] != LOCAL_VOLUMES) {
+        if !state.has_local_class(Some(&new)) {
             return refuse_other_driver(claim);
         }
         if existing.is_none() && original.is_none() {

@@ -10,7 +10,7 @@ use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use quilt_values::volumes::{self, BoundVolume, Location, default_class};
 use quilt_values::well_known::LOCAL_VOLUMES;
-use quilt_values::{condition, field, phase};
+use quilt_values::{condition, field, k3s, phase};
 use serde_json::{Value, json};
 
 use super::claim::Claim;
@@ -28,6 +28,8 @@ pub(super) struct ClusterState {
     pub(super) pods: Vec<Value>,
     /// The StatefulSets.
     pub(super) sets: Vec<Value>,
+    /// Whether Rancher's local-path-provisioner is installed, so that the built-in one leaves its classes alone.
+    pub(super) has_rancher_provisioner: bool,
 }
 
 impl ClusterState {
@@ -37,14 +39,19 @@ impl ClusterState {
         let mut pods = cluster.list_objects("api/v1/pods").await?;
         pods.retain(|pod| !phase::has_ended(pod));
 
+        let classes = cluster.list_objects("apis/storage.k8s.io/v1/storageclasses").await?;
+        let has_rancher_provisioner = classes.iter().any(|class| class["provisioner"] == k3s::LOCAL_PATH)
+            && cluster.list_objects("apis/apps/v1/deployments").await?.iter().any(is_rancher_provisioner);
+
         Ok(Self {
             namespaces: cluster.list_objects("api/v1/namespaces").await?,
             nodes: by_name(cluster.list_objects(NODES).await?),
             volumes: by_name(cluster.list_objects(VOLUMES).await?),
             claims: claims.into_iter().map(|claim| (Claim::from_object(&claim), claim)).collect(),
-            classes: cluster.list_objects("apis/storage.k8s.io/v1/storageclasses").await?,
+            classes,
             pods,
             sets: cluster.list_objects("apis/apps/v1/statefulsets").await?,
+            has_rancher_provisioner,
         })
     }
 
@@ -101,8 +108,15 @@ impl ClusterState {
     pub(super) fn is_local(&self, claim: &Claim) -> bool {
         match self.find_volume(claim) {
             Some(volume) => locate_directory(volume).is_some(),
-            None => self.find_class(self.claims.get(claim)).is_some_and(|class| class["provisioner"] == LOCAL_VOLUMES),
+            None => self.has_local_class(self.claims.get(claim)),
         }
+    }
+
+    /// Whether the built-in provisioner serves the StorageClass that a claim has, or would get.
+    pub(super) fn has_local_class(&self, claim: Option<&Value>) -> bool {
+        let Some(class) = self.find_class(claim) else { return false };
+        class["provisioner"] == LOCAL_VOLUMES
+            || (class["provisioner"] == k3s::LOCAL_PATH && !self.has_rancher_provisioner)
     }
 
     pub(super) fn list_users<'a>(&'a self, claim: &'a Claim) -> impl Iterator<Item = &'a Value> {
@@ -181,6 +195,11 @@ fn build_pod(set: &Value, ordinal: &str) -> Option<Value> {
     Some(pod)
 }
 
+fn is_rancher_provisioner(deployment: &Value) -> bool {
+    let application = field::text(deployment, &["metadata", "labels", k3s::APPLICATION_NAME]);
+    k3s::is_local_path_provisioner(name_of(deployment), application)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -199,5 +218,14 @@ mod tests {
             assert!(!state.is_wanted_by_set(&Claim::new("shop", claim)), "{claim}");
         }
         assert!(!state.is_wanted_by_set(&Claim::new("other", "data-db-1")));
+    }
+
+    #[test]
+    fn a_class_of_k3s_is_local_unless_its_own_provisioner_is_installed() {
+        let class = json!({"metadata": {"name": "kept"}, "provisioner": k3s::LOCAL_PATH});
+        let claim = json!({"spec": {"storageClassName": "kept"}});
+        let state = ClusterState { classes: vec![class], ..ClusterState::default() };
+        assert!(state.has_local_class(Some(&claim)));
+        assert!(!ClusterState { has_rancher_provisioner: true, ..state }.has_local_class(Some(&claim)));
     }
 }
