@@ -1,6 +1,7 @@
 # The routes of operators. A tenant can send requests to them too, and is refused.
 
 - send: |
+    GET /api/admin/addons
     GET /api/admin/backups
     GET /api/admin/backups/clusters
     GET /api/admin/backups/export

@@ -1,7 +1,7 @@
 // Runs the accessibility checker axe on every view, in the light and the dark theme, on a phone and on a desktop.
 
 import assert from 'node:assert/strict';
-import { createShop } from '../lib/objects.js';
+import { createBlog, createShop } from '../lib/objects.js';
 import { openTab, plane, setUp, test } from '../lib/suite.js';
 import { SETTINGS_PAGE, VIEWS, WEB_PAGE } from '../lib/views.js';
 
@@ -20,6 +20,7 @@ const STATES = [
 ];
 
 setUp(['--agents=1'], async () => {
+  await createBlog(plane);
   await createShop(plane);
   await plane.run('quiltd operator snapshot take');
 });

@@ -137,6 +137,25 @@ test('a comparison shows which value of a Secret has changed, and the values onl
   await tab.see(new RegExp(`${btoa('first')}.*${btoa('second')}`, 's'), difference);
 });
 
+test('a Secret is edited as text, and the values that were not edited keep their bytes', async () => {
+  const texts = ['', '0123', 'yes', ' a ', 'a\r\nb\r\n', '\ufeffä\u2028€', 'a\n\tb\n\n', 'a\u0000'];
+  const values = [...texts.map((text) => Buffer.from(text)), Buffer.from([0xff, 0xfe])];
+  const kept = Object.fromEntries(values.map((value, index) => [`value-${index}`, value.toString('base64')]));
+  await plane.apply(object('Secret', 'shop/mixed', { data: { ...kept, password: btoa('old'), spare: btoa('one') } }));
+
+  const tab = await openConsole(SECRET_PAGE.replace('database', 'mixed'), plane.tenantKey);
+  await tab.press('Edit');
+  const text = await tab.field('YAML').inputValue();
+  await tab.field('YAML').fill(text.replace('password: old', 'password: new').replace('  spare: one\n', ''));
+  await tab.press('Review changes');
+  await tab.see(/- +password: old.*\+ +password: new/s, tab.dialog);
+  await tab.confirm('Save');
+  await tab.dialog.waitFor({ state: 'detached' });
+
+  const { data } = await plane.get('/api/v1/namespaces/shop/secrets/mixed');
+  assert.deepEqual(data, { ...kept, password: btoa('new') });
+});
+
 test('an object of a custom kind is created and deleted', async () => {
   const schema = { openAPIV3Schema: { type: 'object', properties: { percent: { type: 'integer' } } } };
   const additionalPrinterColumns = [{ name: 'Percent', type: 'integer', jsonPath: '.percent' }];

@@ -1,8 +1,10 @@
-// Tests everyday jobs: find what fails and why, apply a manifest, roll back, run a CronJob, read logs, and search.
+// Tests everyday jobs: find what fails and why, apply a manifest, roll back, run a CronJob, read logs, search,
+// and follow traffic to its data.
 
 import assert from 'node:assert/strict';
-import { readFileSync } from 'node:fs';
-import { configMap, createShop, deployment, object, PASSWORD, podSpec, WEB, waitForPods } from '../lib/objects.js';
+import { mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+import { configMap, createBlog, createKey, createShop, deployment, object, PASSWORD, podSpec, WEB, waitForPods } from '../lib/objects.js';
 import { openConsole, plane, setUp, test } from '../lib/suite.js';
 import { SECRET_PAGE, SERVICE_PAGE, WEB_PAGE } from '../lib/views.js';
 import { until } from '../lib/wait.js';
@@ -72,6 +74,11 @@ function seeNames(tab, table, names) {
   const links = tab.find('table', table).getByRole('link');
   return until(`the rows ${names}`, async () => `${await links.allInnerTexts()}` === `${names}`);
 }
+
+// The replicas inherit the environment.
+const ADD_ONS = join(plane.directory, 'addons');
+mkdirSync(ADD_ONS);
+process.env.QUILTD_ADDON_DIR = ADD_ONS;
 
 setUp(['--agents=1'], () => createShop(plane));
 
@@ -259,4 +266,50 @@ test('a user of one namespace starts there, and opens a Secret with only the rig
   await tab.press('Review changes');
   await tab.see('You may not create configmaps in shop', tab.dialog);
   assert(await tab.find('button', 'Apply').isDisabled());
+});
+
+test('faults of traffic, storage and add-ons are on the Overview, and links lead from a host to its data', async () => {
+  await createBlog(plane);
+  const chart = join(ADD_ONS, 'chart.yaml');
+  writeFileSync(chart, JSON.stringify(object('HelmChart', 'blog/wiki', {}, 'helm.cattle.io/v1')));
+
+  const tab = await openConsole('overview?namespace=blog');
+  for (const [name, reason] of Object.entries({
+    'admin Ingress': /Service gone does not exist.*Secret admin-tls does not exist/s,
+    'legacy Ingress': /Unknown class.*nginx/s,
+    'feed Service': /Pending.*example.com\/lb/s,
+    'archive PersistentVolumeClaim': /Unknown class.*longhorn/s,
+    'chart.yaml Add-on': /replicas 1, 2, 3.*helm upgrade --install/s,
+  })) {
+    await tab.see(reason, entry(tab, 'Problems', name));
+  }
+
+  await tab.go('search?q=front.blog.example');
+  await seeNames(tab, 'Results', ['front']);
+  await tab.go('network?namespace=blog');
+  await tab.see('Ready', tab.row('Ingresses', 'front'));
+  for (const name of ['front', 'pages', 'writer', 'posts', 'writer', 'pages', 'front']) {
+    await tab.find('link', name, tab.main).first().click();
+    await tab.find('heading', name).waitFor();
+  }
+
+  await tab.go('backups');
+  await tab.see(/1 of 1 claim with data.*is not backed up/s);
+  await tab.find('link', '1 of 1 claim with data').click();
+  await seeNames(tab, 'Claims', ['posts', 'writer']);
+
+  rmSync(chart);
+  for (const path of [
+    'api/v1/nodes/lost',
+    'api/v1/namespaces/blog/services/feed',
+    'api/v1/namespaces/blog/persistentvolumeclaims/archive',
+    ...['admin', 'legacy'].map((name) => `apis/networking.k8s.io/v1/namespaces/blog/ingresses/${name}`),
+  ]) {
+    await plane.send('DELETE', `/${path}`);
+  }
+  await tab.go('overview?namespace=blog');
+  await tab.see('No problem was found with the nodes, workloads, Ingresses, load balancers, claims and add-ons of');
+
+  const viewer = await openConsole('overview?namespace=blog', (await createKey(plane, 'reader', 'view')).api_key, 3);
+  await viewer.see(/as far as it could be checked.*may not list ingressclasses/s);
 });

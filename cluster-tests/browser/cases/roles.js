@@ -1,7 +1,7 @@
 // Tests each page as an admin, as viewers and as another tenant. The console has no rights of its own.
 
 import assert from 'node:assert/strict';
-import { createKey, createShop, createTenant, PASSWORD } from '../lib/objects.js';
+import { createBlog, createKey, createShop, createTenant, PASSWORD } from '../lib/objects.js';
 import { openConsole, plane, setUp, test } from '../lib/suite.js';
 import { SECRET_PAGE, VIEWS } from '../lib/views.js';
 
@@ -9,7 +9,10 @@ const WRITES =
   /^(Back up|Change schedule|Clone|Cordon|Create|Delete|Drain|Edit|Make|New|Remove|Restart|Restore|Scale|Undo)\b/;
 const SECRET_VALUE = new RegExp(`${PASSWORD}|${btoa(PASSWORD)}`);
 
-setUp(['--agents=1'], () => createShop(plane));
+setUp(['--agents=1'], async () => {
+  await createBlog(plane);
+  await createShop(plane);
+});
 
 /** Opens all views, and returns how many buttons for writes they have. @param {string} key @param {string[]} lacks */
 async function visitAll(key, lacks) {

@@ -150,7 +150,8 @@ export class ControlPlane {
     const { apiVersion, kind, metadata } = object;
     const group = apiVersion === 'v1' ? 'api/v1' : `apis/${apiVersion}`;
     const scope = metadata.namespace ? `/namespaces/${metadata.namespace}` : '';
-    const path = `/clusters/${cluster}/${group}${scope}/${kind.toLowerCase()}s/${encodeURIComponent(metadata.name)}`;
+    const resource = `${kind.toLowerCase()}${kind.endsWith('s') ? 'es' : 's'}`;
+    const path = `/clusters/${cluster}/${group}${scope}/${resource}/${encodeURIComponent(metadata.name)}`;
     return this.call('PATCH', `${path}?fieldManager=kubectl&force=true`, object, key);
   }
 

@@ -57,6 +57,49 @@ export async function createShop(plane, key = plane.adminKey) {
 }
 
 /**
+ * Creates the namespace `blog`. Its Ingress `front` leads through a Service to the Pod `writer`, which has the claim
+ * `posts`. Its other Ingresses, its load balancer and the claim `archive` cannot work.
+ * @param {ControlPlane} plane
+ */
+export async function createBlog(plane) {
+  const network = 'networking.k8s.io/v1';
+  /** @param {string} name @param {string} service */
+  const ingress = (name, service, fields = {}) => {
+    const paths = [{ path: '/', pathType: 'Prefix', backend: { service: { name: service, port: { number: 80 } } } }];
+    const spec = { ingressClassName: 'edge', rules: [{ host: `${name}.blog.example`, http: { paths } }], ...fields };
+    return object('Ingress', `blog/${name}`, { spec }, network);
+  };
+  /** @param {string} name */
+  const claim = (name, fields = {}) => {
+    const spec = { accessModes: ['ReadWriteOnce'], resources: { requests: { storage: '1Mi' } }, ...fields };
+    return object('PersistentVolumeClaim', `blog/${name}`, { spec });
+  };
+
+  const service = { selector: { app: 'writer' }, ports: [{ port: 80 }] };
+  const volumes = [{ name: 'posts', persistentVolumeClaim: { claimName: 'posts' } }];
+  const pod = object('Pod', 'blog/writer', { spec: { ...podSpec('writer'), volumes } });
+  pod.metadata.labels = service.selector;
+
+  for (const manifest of [
+    object('Namespace', 'blog'),
+    object('IngressClass', 'edge', { spec: { controller: 'example.com/edge' } }, network),
+    object('Service', 'blog/pages', { spec: service }),
+    object('Service', 'blog/feed', { spec: { ...service, type: 'LoadBalancer', loadBalancerClass: 'example.com/lb' } }),
+    ingress('front', 'pages'),
+    ingress('admin', 'gone', { tls: [{ secretName: 'admin-tls' }] }),
+    ingress('legacy', 'pages', { ingressClassName: 'nginx' }),
+    claim('posts'),
+    claim('archive', { storageClassName: 'longhorn' }),
+    pod,
+  ]) {
+    await until(`${manifest.kind} ${manifest.metadata.name}`, () => plane.apply(manifest));
+  }
+
+  const status = { loadBalancer: { ingress: [{ ip: '192.0.2.1' }] } };
+  await plane.call('PATCH', `/apis/${network}/namespaces/blog/ingresses/front/status`, { status });
+}
+
+/**
  * Waits until an application of the shop has exactly so many Pods, and all run.
  * @param {ControlPlane} plane @param {string} app @param {number} count @returns {Promise<any[]>}
  */

@@ -1,4 +1,5 @@
-// The routes of every view of the console, for a cluster that has the example application of `createShop`.
+// The routes of every view of the console, for a cluster that has the example applications of `createShop` and
+// `createBlog`.
 
 export const WEB_PAGE = 'workloads?resource=deployments.apps&ns=shop&name=web';
 export const SETTINGS_PAGE = 'objects?resource=configmaps&ns=shop&name=settings';
@@ -19,6 +20,11 @@ export const VIEWS = [
   { route: `${WEB_PAGE}&tab=logs`, text: 'GET /cart' },
   { route: `${WEB_PAGE}&tab=terminal`, text: 'Connect', needs: 'edit' },
   { route: 'workloads?resource=pods&ns=shop&name=reindex', text: 'Insufficient cpu' },
+  { route: 'network', text: 'admin.blog.example' },
+  { route: 'network?show=services', text: 'LoadBalancer' },
+  { route: 'storage', text: 'longhorn' },
+  { route: 'objects?resource=ingresses.networking.k8s.io&ns=blog&name=admin', text: 'gone does not exist' },
+  { route: 'objects?resource=persistentvolumeclaims&ns=blog&name=posts', text: 'writer' },
   { route: 'objects', text: 'checkout-' },
   { route: SETTINGS_PAGE, text: 'currency: EUR' },
   { route: SECRET_PAGE, text: 'password:', needs: 'edit' },

@@ -126,13 +126,24 @@ test('a CronJob is as healthy as its last run, even if that Job is gone', () => 
   assert(!fails([], { lastScheduleTime: '1', active: [{}] }));
 });
 
-test('a node needs attention if it is not ready or under pressure', () => {
-  const judge = (/** @type {string[]} */ ...types) =>
-    judgeNode({ status: { conditions: types.map((type) => ({ type, status: 'True' })) } }).text;
-  assert.deepEqual(
-    [judge(), judge('Ready', 'DiskPressure'), judge('Ready', 'Custom')],
-    ['Not ready', 'DiskPressure', 'Ready'],
-  );
+test('a node needs attention if it is not ready, or any condition tells of a fault', () => {
+  assert.equal(judgeNode({}).text, 'Not ready');
+  for (const [type, status, expected] of [
+    ['DiskPressure', 'True', 'DiskPressure'],
+    ['PeersUnreachable', 'True', 'PeersUnreachable'],
+    ['PeersUnreachable', 'False', 'Ready'],
+    ['KernelDeadlock', 'True', 'KernelDeadlock'],
+    ['TunnelNotConnected', 'True', 'TunnelNotConnected'],
+    ['TunnelConnected', 'False', 'TunnelConnected: False'],
+    ['TunnelConnected', 'True', 'Ready'],
+    ['EtcdIsVoter', 'True', 'Ready'],
+  ]) {
+    const conditions = [
+      { type: 'Ready', status: 'True' },
+      { type, status },
+    ];
+    assert.equal(judgeNode({ status: { conditions } }).text, expected);
+  }
 });
 
 test('a Pod on a silent node is a problem of its workload', () => {

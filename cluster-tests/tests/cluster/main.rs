@@ -1,5 +1,6 @@
 //! Tests with real processes. They are one program, because each program takes seconds to link.
 
+mod add_ons;
 mod agents;
 mod backups;
 mod benchmark;

@@ -36,6 +36,7 @@ async fn setup_can_be_repeated_and_refuses_what_would_do_harm() -> Result<()> {
 
         refused 5 'cannot listen on' ssh -n root@10.0.0.2 $server --listen 10.0.0.1:6443
         refused 5 'is not empty' ssh -n root@10.0.0.2 $server --data-dir dist
+        refused 5 'cannot read --addon-dir' ssh -n root@10.0.0.2 $server --addon-dir /missing --dry-run
         refused 2 'begins with quiltd-server' ssh root@10.0.0.2 $server --join-file - <<< "$(grep quiltd-agent <<< "$tokens")"
         refused 2 '--join-file is required' ssh -n root@10.0.0.2 $agent
         ssh root@10.0.0.2 $server --join-file - --dry-run <<< "$tokens" | grep 'would join'

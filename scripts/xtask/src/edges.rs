@@ -180,7 +180,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "src/server/src/",
-        "reference assemble memory_metrics databases add_ons operator backup root_rotation floating listener console kv header_limit response_body multiplexed connections",
+        "reference assemble memory_metrics databases operator add_ons backup root_rotation floating listener console kv header_limit response_body multiplexed connections",
     ),
 ];
 

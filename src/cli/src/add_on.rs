@@ -1,10 +1,13 @@
 //! `quiltd addon`: lists, enables and disables *add-ons*, the Kubernetes manifests that are built into this program.
+//! It also lists what has become of the manifests that replicas apply by themselves.
 
 use clap::{Subcommand, ValueEnum};
+use quilt_api_types::add_ons::{AddOnStates, ReplicaAddOns};
 use quilt_api_types::manifests::{ADOPTED, Action, Apply, Differences, Manifest, ManifestObject, Resource, Resources};
 use quilt_host::add_ons::BuiltIn;
 use quilt_host::exit::{Failure, hinted};
 use quilt_host::output;
+use quilt_proto::ClusterId;
 use quilt_values::{field, manifest};
 use reqwest::Method;
 use serde::Serialize;
@@ -13,6 +16,7 @@ use serde::de::IgnoredAny;
 use crate::client::block_on;
 use crate::confirm::Confirm;
 use crate::format::{Output, resource};
+use crate::listing::cell;
 use crate::scope::{Scope, TenantCluster, is_missing};
 
 /// Enable and disable add-ons, such as an ingress controller.
@@ -28,6 +32,9 @@ pub(crate) struct AddOn {
 #[derive(Debug, Subcommand)]
 enum Verb {
     /// List the built-in add-ons, and whether each is enabled in the cluster.
+    ///
+    /// For the built-in cluster 'default', an admin key also gets the state of each file in the --addon-dir of each
+    /// replica: applied, skipped or failed, and why.
     #[command(after_help = "Examples:\n  quiltd addon list\n  quiltd addon list --cluster prod -o json")]
     List {
         #[command(flatten)]
@@ -58,6 +65,8 @@ enum Verb {
 #[derive(Serialize)]
 struct List {
     addons: Vec<ListedAddOn>,
+    /// What each replica has done with its `--addon` and `--addon-dir`.
+    replicas: Vec<ReplicaAddOns>,
 }
 
 #[derive(Serialize)]
@@ -70,7 +79,7 @@ impl AddOn {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         block_on(Box::pin(async {
             match &self.verb {
-                Verb::List { output } => list(&self.scope.open().await?, output).await,
+                Verb::List { output } => list(&self.scope, output).await,
                 Verb::Enable { name } => enable(&self.scope.open().await?, *name).await,
                 Verb::Disable { name, confirm } => disable(&self.scope.open().await?, *name, *confirm).await,
                 Verb::Show { name } => name.render(|_| false).map(|manifest| output::line(manifest.trim_end())),
@@ -99,7 +108,8 @@ async fn list_objects(cluster: &TenantCluster, add_on: BuiltIn) -> anyhow::Resul
     Ok(resources)
 }
 
-async fn list(cluster: &TenantCluster, format: &Output) -> anyhow::Result<()> {
+async fn list(scope: &Scope, format: &Output) -> anyhow::Result<()> {
+    let cluster = &scope.open().await?;
     let mut addons = Vec::new();
     for add_on in BuiltIn::value_variants() {
         addons.push(ListedAddOn {
@@ -108,10 +118,54 @@ async fn list(cluster: &TenantCluster, format: &Output) -> anyhow::Result<()> {
         });
     }
 
-    format.show(&List { addons }, |list| {
+    let replicas = fetch_states(scope, cluster).await?;
+    format.show(&List { addons, replicas }, |list| {
         let row = |it: &ListedAddOn| vec![it.name.clone(), if it.enabled { "enabled" } else { "disabled" }.to_owned()];
         output::table(&["NAME", "STATE"], &list.addons.iter().map(row).collect::<Vec<_>>());
+        print_states(&list.replicas);
     })
+}
+
+/// Returns the states of the manifests that replicas apply to this cluster, and says if some may be missing.
+async fn fetch_states(scope: &Scope, cluster: &TenantCluster) -> anyhow::Result<Vec<ReplicaAddOns>> {
+    if cluster.id != ClusterId::built_in().as_str() {
+        return Ok(Vec::new());
+    }
+    if !scope.connection.has_admin_key()? {
+        output::note("the files in the --addon-dir of the replicas are listed only with an admin key");
+        return Ok(Vec::new());
+    }
+
+    let states = match cluster.session.get("/api/admin/addons").await {
+        // Replicas of 0.4.0 lack the route.
+        Err(error) if is_missing(&error) => AddOnStates::default(),
+        states => states?,
+    };
+    if !states.complete {
+        output::note("warning: until the upgrade of all replicas is final, files in their --addon-dir may be missing");
+    }
+    Ok(states.replicas)
+}
+
+fn print_states(replicas: &[ReplicaAddOns]) {
+    if replicas.is_empty() {
+        return;
+    }
+
+    let mut rows = Vec::new();
+    for ReplicaAddOns { replica, addons, .. } in replicas {
+        for it in addons {
+            let version = cell(Some(&it.version));
+            rows.push(vec![it.name.clone(), replica.to_string(), it.state.to_string(), version, it.message.clone()]);
+        }
+    }
+    rows.sort();
+
+    output::line("");
+    output::table(&["MANIFEST", "REPLICA", "STATE", "VERSION", "MESSAGE"], &rows);
+    for ReplicaAddOns { replica, left_out, .. } in replicas.iter().filter(|report| report.left_out > 0) {
+        output::note(&format!("replica {replica} has {left_out} more files; failed and skipped ones are listed first"));
+    }
 }
 
 fn name_object(object: &ManifestObject) -> String {

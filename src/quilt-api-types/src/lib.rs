@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod add_ons;
 pub mod admin_keys;
 pub mod agents;
 pub mod backups;

@@ -105,6 +105,8 @@ pub struct About {
     /// Alarms about pools that have no room for a tenant. A pool is a limited resource of the replica that all tenants
     /// share, such as memory for requests.
     pub pool_alarms: Vec<String>,
+    /// An alarm about add-ons that cannot be applied.
+    pub addon_alarm: Option<String>,
     pub backups: Option<BackupStatus>,
     pub claim_backups: Option<ClaimBackups>,
     pub root_key_alarm: Option<String>,

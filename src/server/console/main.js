@@ -10,11 +10,13 @@ import * as apply from './pages/apply.js';
 import * as backups from './pages/backups.js';
 import * as clusters from './pages/clusters.js';
 import * as history from './pages/history.js';
+import * as network from './pages/network.js';
 import * as nodes from './pages/nodes.js';
 import * as objects from './pages/objects.js';
 import * as overview from './pages/overview.js';
 import * as replicas from './pages/replicas.js';
 import * as search from './pages/search.js';
+import * as storage from './pages/storage.js';
 import * as workloads from './pages/workloads.js';
 
 /** @type {import('./lib/shell.js').Page[]} */
@@ -25,6 +27,8 @@ const PAGES = [
   { name: 'backups', render: backups.render, forOperators: true },
   { name: 'nodes', render: nodes.render, scope: 'cluster' },
   { name: 'workloads', render: workloads.render, scope: 'namespace' },
+  { name: 'network', render: network.render, scope: 'namespace' },
+  { name: 'storage', render: storage.render, scope: 'namespace' },
   { name: 'objects', render: objects.render, scope: 'namespace' },
   { name: 'search', render: search.render, scope: 'namespace' },
   { name: 'apply', render: apply.render, scope: 'namespace' },

@@ -39,6 +39,15 @@ pub(super) fn check_port(key: &str, address: SocketAddr) -> anyhow::Result<()> {
     })
 }
 
+/// Checks that the directory of manifests exists, if the settings name one.
+pub(super) fn check_add_on_directory(settings: &Settings) -> anyhow::Result<()> {
+    let Some(directory) = settings.value("addon-dir") else { return Ok(()) };
+    std::fs::read_dir(directory).map(drop).map_err(|error| {
+        let hint = format!("name a directory that exists, or create it: mkdir -p {directory}");
+        hinted(Failure::Refused(format!("cannot read --addon-dir {directory}: {error}")), hint)
+    })
+}
+
 /// Checks the free space for `data_dir`. A new replica is refused if the disk lacks the reserve that replicas keep
 /// free. A replica with data only gets a warning, since it must be able to start so that objects can be deleted.
 pub(super) fn check_disk(data_dir: &Path, is_new: bool) -> anyhow::Result<()> {

@@ -125,6 +125,7 @@ pub(super) fn check(service: &Service, draft: &Draft, arrival: Arrival) -> anyho
     } else if ["pod-cidr", "service-cidr"].iter().any(|key| draft.is_changed(key)) {
         output::note("warning: --pod-cidr and --service-cidr have no effect after the first start of a control plane");
     }
+    checks::check_add_on_directory(settings)?;
     checks::check_time_server();
     Ok(())
 }

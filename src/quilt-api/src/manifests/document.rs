@@ -81,8 +81,13 @@ pub(super) fn unknown_kind(subject: &Subject, api_version: &str) -> Issue {
     let versions: Vec<String> = known.iter().map(|kind| kind.api_version()).collect();
 
     match known.first() {
+        None if group == "helm.cattle.io" && subject.kind == "HelmChartConfig" => issue.hint(
+            "this kind belongs to k3s: remove the object, and give its valuesContent to helm upgrade --install \
+             --values; the add-on traefik is not a chart, so configure it with kubectl -n kube-system set env \
+             daemonset/traefik",
+        ),
         None if group == "helm.cattle.io" => {
-            issue.hint("this kind belongs to k3s: install the chart with helm upgrade --install")
+            issue.hint("this kind belongs to k3s: remove the object, and install the chart with helm upgrade --install")
         }
         None if subject.kind == "PodSecurityPolicy" => {
             issue.hint("Kubernetes has removed this kind: label the namespace with pod-security.kubernetes.io/enforce")

@@ -44,3 +44,31 @@ export function maskSecret(secret) {
 
   return masked;
 }
+
+/** Returns the text that a value of a Secret holds, or undefined if the value is binary. @param {string} base64 */
+export function decodeText(base64) {
+  try {
+    const bytes = Uint8Array.from(atob(base64), (letter) => letter.charCodeAt(0));
+    const text = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(bytes);
+    return /(?![\t\n\r])\p{Cc}/u.test(text) ? undefined : text;
+  } catch {
+    return undefined;
+  }
+}
+
+/**
+ * Moves the values of a Secret that are text to `stringData`, which the server encodes again.
+ * @param {Manifest} secret @returns {Manifest}
+ */
+export function decodeSecret(secret) {
+  const values = Object.entries(secret.data ?? {}).map(([key, base64]) => [key, base64, decodeText(base64 ?? '')]);
+  const data = values.filter(([, , text]) => text === undefined);
+  const stringData = values.filter(([, , text]) => text !== undefined).map(([key, , text]) => [key, text]);
+
+  return {
+    ...omit(secret, ['data']),
+    metadata: secret.metadata,
+    ...(data.length > 0 && { data: Object.fromEntries(data) }),
+    ...(stringData.length > 0 && { stringData: Object.fromEntries(stringData) }),
+  };
+}

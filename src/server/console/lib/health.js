@@ -15,6 +15,12 @@ import { asPod, asWorkload, listFamily } from './owners.js';
  */
 const REDUNDANT_WARNINGS = ['BackOff', 'FailedScheduling'];
 
+/**
+ * The types of a node's conditions that should be true. By the convention of kubelets and of the node problem detector,
+ * any other type names a fault.
+ */
+const GOOD_CONDITION = /(?<!Not)(Ready|Reachable|Connected|Healthy|Available|Established|Voter)$/;
+
 /** @param {Health} health */
 export const needsAttention = ({ tone }) => tone === 'bad' || tone === 'warn';
 
@@ -191,13 +197,18 @@ function judgeWorkload(branch) {
   return desired === 0 ? { tone: 'idle', text: 'Scaled to 0' } : { tone: 'ok', text: 'Healthy' };
 }
 
+/** Returns the conditions of a node that tell of a fault. @param {{status?: {conditions?: Condition[]}}} node */
+export function listNodeFaults(node) {
+  return (node.status?.conditions ?? []).filter(({ type, status }) => GOOD_CONDITION.test(type) !== (status === 'True'));
+}
+
 /** @param {{status?: {conditions?: Condition[]}}} node @returns {Health} */
 export function judgeNode(node) {
-  const faults = (node.status?.conditions ?? []).filter(({ type, status }) =>
-    type === 'Ready' ? status !== 'True' : status === 'True' && /(Pressure|Unavailable)$/.test(type),
-  );
-
+  const faults = listNodeFaults(node);
   const message = joinReasons(...faults.map(({ message, reason }) => message ?? reason));
   if (!findCondition(node, 'Ready')) return { tone: 'bad', text: 'Not ready', message };
-  return faults.length > 0 ? { tone: 'warn', text: faults[0].type, message } : { tone: 'ok', text: 'Ready' };
+  if (faults.length === 0) return { tone: 'ok', text: 'Ready' };
+
+  const [{ type, status }] = faults;
+  return { tone: 'warn', text: status === 'True' ? type : `${type}: ${status}`, message };
 }

@@ -11,6 +11,8 @@ const PATHS = {
   backups: 'M3 4h18v5H3zM5 9v11h14V9M10 13h4',
   nodes: 'M3 4h18v6H3zM3 14h18v6H3zM7 7h.1M7 17h.1',
   workloads: 'M12 3l8 4.5v9L12 21l-8-4.5v-9zM4 7.5l8 4.5 8-4.5M12 12v9',
+  network: `${CIRCLE}M3 12h18M12 3c-5 5-5 13 0 18M12 3c5 5 5 13 0 18`,
+  storage: 'M4 6a8 3 0 1 0 16 0a8 3 0 1 0-16 0v12a8 3 0 0 0 16 0V6M4 12a8 3 0 0 0 16 0',
   objects: 'M5 3h9l5 5v13H5zM14 3v5h5M9 13h6M9 17h4',
   history: `${CIRCLE}M12 7v5l3 2`,
   apply: 'M12 16V5M7 9l5-5 5 5M5 20h14',

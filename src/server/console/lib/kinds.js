@@ -28,6 +28,11 @@ export const STORAGE_CLASSES = {
   resource: 'storageclasses',
   namespaced: false,
 };
+export const SECRETS = builtIn('', 'Secret');
+export const SERVICES = builtIn('', 'Service');
+export const CLAIMS = builtIn('', 'PersistentVolumeClaim');
+export const INGRESSES = { ...builtIn('networking.k8s.io', 'Ingress'), resource: 'ingresses' };
+export const INGRESS_CLASSES = { ...INGRESSES, kind: 'IngressClass', resource: 'ingressclasses', namespaced: false };
 export const JOBS = builtIn('batch', 'Job');
 export const ENDPOINT_SLICES = builtIn('discovery.k8s.io', 'EndpointSlice');
 export const WORKLOAD_KINDS = [

@@ -23,7 +23,8 @@ import { html, live, nothing } from './view.js';
  * @typedef {{running?: object, waiting?: Cause, terminated?: Cause}} State
  * @typedef {{name: string, ready: boolean, restartCount: number, state?: State, lastState?: State}} ContainerStatus
  * @typedef {{nodeName?: string, containers: Container[], initContainers?: Container[], overhead?: Quantities,
- *   resources?: {requests?: Quantities, limits?: Quantities}}} PodSpec
+ *   resources?: {requests?: Quantities, limits?: Quantities},
+ *   volumes?: {name: string, persistentVolumeClaim?: {claimName: string}, ephemeral?: object}[]}} PodSpec
  * @typedef {KubeObject & {spec: PodSpec, status?: Cause & {phase?: string, podIP?: string, conditions?: Condition[],
  *   containerStatuses?: ContainerStatus[], initContainerStatuses?: ContainerStatus[]}}} Pod
  * @typedef {{labels?: Record<string, string>, annotations?: Record<string, string>}} TemplateMetadata

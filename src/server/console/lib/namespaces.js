@@ -60,7 +60,8 @@ export function namespacePicker() {
   const choose = (namespace) => {
     state.hasChosen = true;
     if (own !== null && namespace) localStorage.setItem(storageKey(), namespace);
-    go(href(route.page, { namespace, resource: route.params.resource, q: route.params.q }));
+    const { resource, show, q } = route.params;
+    go(href(route.page, { namespace, resource, show, q }));
   };
 
   const names = value.map(({ metadata }) => metadata.name).sort();

@@ -1,6 +1,8 @@
 // The page Backups: the backups on the current replica and in the bucket, their schedule, and restores from them.
-// It also lists the volume claims that lack a good backup.
+// It also lists the volume claims that lack a good backup, and says how many have no schedule.
 
+import { BACKUP_EVERY } from '../lib/claim-backups.js';
+import { findClass, scheduleOf } from '../lib/claims.js';
 import { request, withQuery } from '../lib/client.js';
 import { clusterLabel, findCluster } from '../lib/clusters.js';
 import { connection } from '../lib/connection.js';
@@ -17,8 +19,11 @@ import {
   plural,
   shell,
 } from '../lib/format.js';
+import { CLAIMS, STORAGE_CLASSES } from '../lib/kinds.js';
 import { badge, button, card, emptyState, facts, loaded, notice, pageHeader, picker, time } from '../lib/parts.js';
+import { Reader } from '../lib/reader.js';
 import { openRestore } from '../lib/restore.js';
+import { href } from '../lib/router.js';
 import { isAdmin } from '../lib/session.js';
 import { useStatus } from '../lib/status.js';
 import { table } from '../lib/table.js';
@@ -55,22 +60,49 @@ export function render() {
     value && button('Change schedule', () => openSchedule(value)),
     button('Back up now', openBackup, { kind: 'primary', icon: 'plus' }),
   ];
-  const subtitle = 'Each has all clusters. One cluster or namespace can be restored while the others run.';
+  const subtitle = 'Each has the objects of all clusters, without the data of claims. One cluster or namespace can be restored while the others run.';
 
   return html`${pageHeader('Backups', subtitle, isAdmin() ? actions : nothing)}
     <div class="split">
       ${card('Schedule', loaded(schedule, drawSchedule))}${card('Verification', loaded(useStatus(), drawVerification))}
     </div>
-    ${drawClaims(useStatus().value)}${loaded(list, drawList)}`;
+    ${card('Claims', [drawUnscheduled(), drawScheduled(useStatus().value)])}${loaded(list, drawList)}`;
+}
+
+/** Draws a warning if claims of the chosen cluster have data, but no schedule. */
+function drawUnscheduled() {
+  const cluster = findCluster();
+  if (!cluster || connection.state === 'leaderless') return nothing;
+
+  const reader = new Reader();
+  /** @type {import('../lib/claims.js').Claim[] | undefined} */
+  const claims = reader.list(CLAIMS);
+  /** @type {import('../lib/claims.js').StorageClass[] | undefined} */
+  const classes = reader.list(STORAGE_CLASSES);
+  if (!claims || !classes) return reader.drawGaps();
+
+  const bound = claims.filter(({ status }) => status?.phase === 'Bound');
+  const unscheduled = bound.filter((claim) => scheduleOf(claim, findClass(claim, classes)) === 'off');
+  if (unscheduled.length === 0) return nothing;
+
+  const url = href('storage', { namespace: '', q: 'not scheduled' });
+  return notice(
+    'warn',
+    html`<p><a href=${url}>${unscheduled.length} of ${plural(bound.length, 'claim')} with data</a> in the
+      cluster ${clusterLabel(cluster)} ${unscheduled.length === 1 ? 'is' : 'are'} not backed up regularly.</p>
+      <p class="muted">Set a bucket, and give the claims or their class the annotation
+        <code>${BACKUP_EVERY}: 24h</code>.</p>`,
+  );
 }
 
 /** @param {import('../lib/status.js').Status | undefined} status */
-function drawClaims(status) {
+function drawScheduled(status) {
   const report = status?.members.find(({ id }) => id === (status.leader ?? status.id))?.about?.claim_backups;
-  if (!report || report.scheduled + report.at_risk === 0) return nothing;
+  if (!report) return nothing;
   const { scheduled, at_risk, examples } = report;
+  if (scheduled + at_risk === 0) return html`<p>No claim of any cluster is backed up regularly.</p>`;
   if (at_risk === 0) {
-    return card('Claims', html`${badge('ok', 'None overdue')} of ${plural(scheduled, 'claim')} with a schedule`);
+    return html`<p>${badge('ok', 'None overdue')} of ${plural(scheduled, 'claim')} with a schedule in all clusters</p>`;
   }
 
   /** @param {ClaimAtRisk} claim */
@@ -87,7 +119,7 @@ function drawClaims(status) {
     { title: 'Cause', cell: ({ cause }) => cause, wide: true },
   ];
   const lack = notice('bad', `${plural(at_risk, 'claim lacks', 'claims lack')} a good backup.`);
-  return card('Claims', [lack, table({ label: 'Claims at risk', rows: examples, key, columns })]);
+  return [lack, table({ label: 'Claims at risk', rows: examples, key, columns })];
 }
 
 /** @param {Schedule} schedule */

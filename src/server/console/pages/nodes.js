@@ -4,7 +4,7 @@ import { request } from '../lib/client.js';
 import { can, resourcePath, useList } from '../lib/data.js';
 import { openDialog } from '../lib/dialog.js';
 import { count, plural, shell } from '../lib/format.js';
-import { findCondition, hasEnded, judgePod } from '../lib/health.js';
+import { findCondition, hasEnded, judgeNode, judgePod, listNodeFaults } from '../lib/health.js';
 import { NODES, PODS } from '../lib/kinds.js';
 import * as objects from '../lib/kubernetes.js';
 import { badge, button, card, emptyState, facts, loaded, meter, notice, pageHeader, stat } from '../lib/parts.js';
@@ -99,7 +99,8 @@ function drawState({ node, pods }) {
   const isEmpty = seesPods() && !pods.some(mustLeave);
   const drain = isDraining(node) && badge(isEmpty ? 'idle' : 'warn', isEmpty ? 'Drained' : 'Draining');
   const closed = node.spec?.unschedulable ? drain || badge('warn', 'Cordoned') : undefined;
-  return findCondition(node, 'Ready') ? (closed ?? badge('ok', 'Ready')) : html`${badge('bad', 'Not ready')} ${closed}`;
+  const { tone, text } = judgeNode(node);
+  return tone === 'ok' ? (closed ?? badge(tone, text)) : html`${badge(tone, text)} ${closed}`;
 }
 
 /** @param {Row[]} all @param {Pod[]} pods */
@@ -118,7 +119,7 @@ function drawAll(all, pods) {
   /** @type {Column<Row>[]} */
   const columns = [
     { title: 'Name', cell: ({ name }) => nodeLink(name), sort: ({ name }) => name },
-    { title: 'State', cell: drawState, sort: ({ node }) => (findCondition(node, 'Ready') ? 1 : 0) },
+    { title: 'State', cell: drawState, sort: ({ node }) => ['bad', 'warn', 'ok'].indexOf(judgeNode(node).tone) },
     { title: 'Pods', cell: ({ pods }) => (seesPods() ? count(pods.length) : '–'), sort: ({ pods }) => pods.length },
     ...RESOURCES.map(({ title }, index) => ({
       title,
@@ -227,7 +228,7 @@ function drawDrain({ name, node, pods }) {
 /** @param {Row} row */
 function drawNode(row) {
   const { spec, status } = row.node;
-  const problems = status?.conditions?.filter(({ type, status }) => (type === 'Ready') !== (status === 'True'));
+  const problems = listNodeFaults(row.node);
   const details = facts([
     ...usageFacts([row.metrics]),
     ['Addresses', status?.addresses?.map(({ address }) => address).join(', ') || '–'],
@@ -257,7 +258,7 @@ function drawNode(row) {
   const capacity = card('Capacity', [drawCapacity(row, namespaces), drawLegend(namespaces)]);
   const withPods = html`${drawDrain(row)}
     <div class="split">${capacity}${card('Details', details)}</div>${card('Pods', pods)}`;
-  return html`${problems?.map(({ type, status, message }) => notice('warn', `${type} is ${status}. ${message ?? ''}`))}
+  return html`${problems.map(({ type, status, message }) => notice('warn', `${type} is ${status}. ${message ?? ''}`))}
     ${seesPods() ? withPods : card('Details', details)}
     ${eventCard(NODES, row.node)}`;
 }

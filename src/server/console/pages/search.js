@@ -1,8 +1,10 @@
-// The page Search: finds objects of all kinds by name and label. The names are read once, and typing only filters them.
+// The page Search: finds objects of all kinds by name, label and host name. They are read once, and typing only filters
+// them.
 
 import { patiently, request, toError, withQuery } from '../lib/client.js';
 import { isAllowed, resourcePath } from '../lib/data.js';
 import { count, plural } from '../lib/format.js';
+import { hasHosts, listHosts } from '../lib/hosts.js';
 import { findKind, qualify, useKinds, WORKLOAD_KINDS } from '../lib/kinds.js';
 import { objectLink } from '../lib/kubernetes.js';
 import { button, card, emptyState, loaded, loadingState, notice, pageHeader } from '../lib/parts.js';
@@ -12,7 +14,7 @@ import { html, nothing, redraw, use } from '../lib/view.js';
 
 /**
  * @import { Kind } from '../lib/kinds.js'
- * @typedef {{kind: Kind, name: string, namespace: string, labels?: Record<string, string>}} Row
+ * @typedef {{kind: Kind, name: string, namespace: string, hosts: string, labels?: Record<string, string>}} Row
  */
 
 const ONLY_METADATA = 'application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io,application/json';
@@ -30,6 +32,7 @@ const COLUMNS = [
   { title: 'Name', cell: (row) => objectLink(pageOf(row.kind), row.kind, row), sort: ({ name }) => name },
   { title: 'Kind', cell: ({ kind }) => kind.kind, sort: ({ kind }) => kind.kind },
   { title: 'Namespace', cell: ({ namespace }) => namespace, sort: ({ namespace }) => namespace, wide: true },
+  { title: 'Hosts', cell: ({ hosts }) => hosts, wide: true },
 ];
 
 class Index {
@@ -65,18 +68,19 @@ class Index {
 
   /** @param {Kind} kind @param {string} scope @param {AbortSignal} signal */
   async read(kind, scope, signal) {
+    const resource = qualify(kind);
+    const accept = hasHosts(resource) ? undefined : ONLY_METADATA;
+
     let next = '';
     do {
       const limit = this.rows.length < OBJECTS_MAX ? PAGE_LENGTH : SHORT_PAGE_LENGTH;
       const path = withQuery(resourcePath(kind, scope), { limit, continue: next });
       /** @type {{items?: import('../lib/data.js').KubeObject[], metadata: {continue?: string}}} */
-      const page = await patiently(() => request(path, { accept: ONLY_METADATA, signal }), signal);
-      const rows = page.items?.map(({ metadata: { name, namespace = '', labels } }) => ({
-        kind,
-        name,
-        namespace,
-        labels,
-      }));
+      const page = await patiently(() => request(path, { accept, signal }), signal);
+      const rows = page.items?.map((object) => {
+        const { name, namespace = '', labels } = object.metadata;
+        return { kind, name, namespace, labels, hosts: listHosts(resource, object).join(', ') };
+      });
 
       if (rows?.length) this.rows = this.rows.concat(rows);
       next = page.metadata.continue ?? '';
@@ -88,7 +92,7 @@ class Index {
 
 export function render() {
   const place = route.namespace ? `the namespace ${route.namespace}` : 'this cluster';
-  const box = filterBox('Search objects', 'Name, kind, label=value');
+  const box = filterBox('Search objects', 'Name, kind, host, label=value');
   return [pageHeader('Search', `Objects of every kind in ${place}`, box), loaded(useKinds(), drawResults)];
 }
 
@@ -98,12 +102,12 @@ function drawResults(kinds) {
   const state = use(key, () => ({ reads: 0 }));
   if (route.params.q) state.reads ||= 1;
   if (state.reads === 0)
-    return card('', emptyState('Type to search', 'For example: web, secret tls, or app=web', 'search'));
+    return card('', emptyState('Type to search', 'For example: web, secret tls, shop.example, or app=web', 'search'));
 
   const index = use(`${key} ${state.reads}`, (signal) => new Index(kinds, route.namespace, signal));
   const rows = filtered(
     index.rows,
-    ({ kind, name, namespace }) => `${name} ${kind.kind} ${namespace}`,
+    ({ kind, name, namespace, hosts }) => `${name} ${kind.kind} ${namespace} ${hosts}`,
     ({ labels }) => labels,
   );
 

@@ -48,8 +48,9 @@ export function render() {
 
   const branches = useBranches(route.namespace);
   const filter = filterBox('Filter workloads', 'Name, image, label=value');
+  const note = branches.refusal ? html`<p class="muted small">${branches.refusal}</p>` : nothing;
   return html`${pageHeader('Workloads', 'What runs in this cluster, and how well', filter)}
-    ${askForNamespace(branches.error) ?? loaded(branches, (all) => [drawList(all), branches.refusalNote])}`;
+    ${askForNamespace(branches.error) ?? loaded(branches, (all) => [drawList(all), note])}`;
 }
 
 /** @param {Branch[]} branches */

@@ -60,6 +60,7 @@ pub(super) async fn run(
             memory_alarms: memory.alarms(),
             stall_alarms: databases.alarms(),
             pool_alarms: quilt_kube_api::gate::list_alarms(api.replica.pools(), Instant::now()),
+            addon_alarm: workers.add_ons.alarm(),
             backups: Some(workers.backups.status()),
             claim_backups: workers.claim_alarm.report(),
             root_key_alarm: workers.root_rotation.alarm(),

@@ -293,6 +293,10 @@ fn start_workers(
     tasks.spawn_until_stop(Arc::clone(&workers.claim_alarm).run(api.replica.clone()));
     tasks.spawn_until_stop(Arc::clone(&workers.root_rotation).run());
     tasks.spawn_until_stop(Arc::clone(&workers.restarts).run());
+
+    let states = Arc::clone(&workers.add_ons);
+    let add_ons = crate::add_ons::run(Arc::clone(api), states, options.add_ons.clone(), options.add_on_dir.clone());
+    tasks.spawn_until_stop(add_ons);
     workers
 }
 
@@ -320,8 +324,7 @@ fn start_database_monitor(
     monitor
 }
 
-/// Starts the background tasks of the API, such as creating the first objects, adding joining replicas to Raft and
-/// applying add-ons.
+/// Starts the background tasks of the API, such as creating the first objects and adding joining replicas to Raft.
 fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaIdentity, api: &Arc<Api>) {
     let replica = &api.replica;
     let data_dir = &options.data_dir;
@@ -354,7 +357,6 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
     tasks.spawn(|stop| quilt_kube_api::store::candidates::delete_unused_indexes(Arc::clone(&api.store), stop));
     tasks.spawn(|stop| quilt_api::sweep_clusters(Arc::clone(api), stop));
     tasks.spawn(|stop| operator::queue::run(replica.clone(), stop));
-    tasks.spawn_until_stop(crate::add_ons::run(Arc::clone(api), options.add_ons.clone(), options.add_on_dir.clone()));
     tasks.spawn_until_stop(log_leadership(replica.clone()));
 }
 

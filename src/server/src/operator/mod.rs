@@ -1,6 +1,7 @@
 //! The operator routes below `/api/admin`, with which an administrator runs the control plane: status, metrics,
 //! backups, membership, certificates, keys and restarts. `routes.rs` lists every route with its handler.
 
+mod add_ons;
 mod auth;
 mod backup;
 mod body;
@@ -32,6 +33,7 @@ use quilt_raft::LevelHold;
 use quilt_storage::{Home, Snapshots};
 
 pub(crate) use self::endpoint::PublicNames;
+use crate::add_ons::states::OwnStates;
 use crate::backup::Backups;
 use crate::backup::claims::ClaimAlarm;
 use crate::floating::FloatingAddress;
@@ -42,6 +44,7 @@ const LINEARIZABLE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The background workers of a replica that the operator routes configure or report on.
 #[derive(Clone)]
 pub(crate) struct Workers {
+    pub(crate) add_ons: Arc<OwnStates>,
     pub(crate) backups: Arc<Backups>,
     pub(crate) claim_alarm: Arc<ClaimAlarm>,
     pub(crate) root_rotation: Arc<RootRotation>,
@@ -63,6 +66,7 @@ impl Workers {
         Self {
             restarts: restart::Restarts::new(api, home, Arc::clone(&backups), level_hold),
             backups,
+            add_ons: Arc::default(),
             claim_alarm: Arc::default(),
             root_rotation: RootRotation::new(api, home.dir()),
             floating: FloatingAddress::new(api, listen),

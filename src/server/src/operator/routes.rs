@@ -11,7 +11,7 @@ use axum::http::Method;
 use axum::routing::on;
 
 use super::{
-    Operator, backup, certificates, endpoint, hosts, join, keys, limits, members, metrics, restart, status, support,
+    Operator, add_ons, backup, certificates, endpoint, hosts, join, keys, limits, members, metrics, restart, status, support,
 };
 
 #[derive(Default)]
@@ -39,6 +39,7 @@ pub(super) fn bind_all() -> Routes {
         .bind("transferLeadership", members::transfer_leadership)
         .bind("submitRestart", restart::submit)
         .bind("listAgents", restart::list_agents)
+        .bind("listAddOns", add_ons::list)
         .bind("getLimits", limits::show)
         .bind("setLimits", limits::set)
         .bind("setLimitRule", limits::put_rule)

@@ -172,6 +172,7 @@ pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'stati
         ("memory", of_members(|about| &about.memory_alarms)),
         ("write_stall", of_members(|about| &about.stall_alarms)),
         ("pool", of_members(|about| &about.pool_alarms)),
+        ("addon", of_members(|about| about.addon_alarm.as_slice())),
         ("volume_backup", find_claim_backups(document).map(claims::list_alarms).unwrap_or_default()),
     ]
 }

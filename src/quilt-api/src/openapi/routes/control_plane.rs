@@ -2,6 +2,7 @@
 //! for `/api/admin` from this table. `quilt-kube-api` serves the routes that list the past changes of a cluster and
 //! restore its objects.
 
+use quilt_api_types::add_ons::AddOnStates;
 use quilt_api_types::admin_keys::{
     AdminKeys, CreatedAdminKey, ExportedRootKey, Login, LoginToken, NewAdminKey, NewLoginToken, RootKeyStatus,
     SavedRootKey,
@@ -132,6 +133,11 @@ static REPLICAS: Group = Group {
                 .answers::<RestartState>(200),
         ),
         ("/api/admin/restart/agents", Admin, get::<AgentList>("listAgents", "List the agents of all clusters")),
+        (
+            "/api/admin/addons",
+            Admin,
+            get::<AddOnStates>("listAddOns", "List the states of the add-ons of all replicas"),
+        ),
         ("/api/admin/limits", Admin, get::<Settings>("getLimits", "Show the limits of users")),
         (
             "/api/admin/limits",

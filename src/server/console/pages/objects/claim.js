@@ -1,23 +1,47 @@
-// The card that shows whether a PersistentVolumeClaim has a good backup.
+// The details of a PersistentVolumeClaim: why it is not bound, which Pods use it, and whether it has a good backup.
 
-import { BACKUP_EVERY, judgeBackups, readVolumeStatus } from '../../lib/claim-backups.js';
+import { judgeBackups, readVolumeStatus } from '../../lib/claim-backups.js';
+import { scheduleOf } from '../../lib/claims.js';
 import { POLL_MS } from '../../lib/clusters.js';
 import { resourcePath, useGet } from '../../lib/data.js';
-import { PERSISTENT_VOLUMES, STORAGE_CLASSES } from '../../lib/kinds.js';
+import { PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES } from '../../lib/kinds.js';
 import { may } from '../../lib/kubernetes.js';
 import { badge, card, facts, loaded, time } from '../../lib/parts.js';
+import { Reader } from '../../lib/reader.js';
 import { html, nothing } from '../../lib/view.js';
+import { useClaims } from '../storage/data.js';
+import { healthBadge } from '../workloads/parts.js';
+import { healthNotice, linkList } from './parts.js';
 
 /**
  * @import { KubeObject, Loaded } from '../../lib/data.js'
- * @typedef {KubeObject & {spec?: {volumeName?: string, storageClassName?: string}}} Claim
+ * @import { Claim } from '../../lib/claims.js'
  */
 
 /** @param {import('../../lib/kinds.js').Kind} kind @param {string} name @returns {Loaded<KubeObject>} */
 const useNamed = (kind, name) => useGet(resourcePath(kind, '', name), { everyMs: POLL_MS });
 
 /** @param {Claim} claim */
-export function drawClaim({ metadata, spec: { volumeName, storageClassName } = {} }) {
+export function drawClaim(claim) {
+  const { metadata, spec = {} } = claim;
+  const reader = new Reader();
+  const judged = useClaims(reader, metadata.namespace ?? '')?.find(({ object }) => object.metadata.uid === metadata.uid);
+  const users = judged?.users.map((pod) => pod.metadata.name) ?? [];
+
+  /** @param {import('../../lib/kinds.js').Kind} kind */
+  const linkTo = (kind, name = '') => linkList('objects', kind, undefined, name ? [name] : []);
+  const details = facts([
+    ['Health', judged ? healthBadge(judged.health) : '–'],
+    ['Class', linkTo(STORAGE_CLASSES, spec.storageClassName)],
+    ['Volume', linkTo(PERSISTENT_VOLUMES, spec.volumeName)],
+    ['Pods', linkList('workloads', PODS, metadata.namespace, users)],
+  ]);
+  return [healthNotice(judged?.health), reader.drawGaps(), card('Details', details), drawBackups(claim)];
+}
+
+/** @param {Claim} claim */
+function drawBackups(claim) {
+  const { volumeName, storageClassName } = claim.spec ?? {};
   if (!volumeName) return nothing;
   const mayRead = may('get', PERSISTENT_VOLUMES, { name: volumeName });
   if (mayRead === undefined) return nothing;
@@ -26,8 +50,7 @@ export function drawClaim({ metadata, spec: { volumeName, storageClassName } = {
   }
 
   const hasClass = storageClassName && may('get', STORAGE_CLASSES, { name: storageClassName });
-  const ofClass = hasClass ? useNamed(STORAGE_CLASSES, storageClassName).value?.metadata.annotations : undefined;
-  const every = metadata.annotations?.[BACKUP_EVERY] ?? ofClass?.[BACKUP_EVERY] ?? 'off';
+  const every = scheduleOf(claim, hasClass ? useNamed(STORAGE_CLASSES, storageClassName).value : undefined);
 
   /** @param {KubeObject} volume */
   const drawFacts = (volume) => {

@@ -4,8 +4,9 @@ import { readManifest, useMask, yamlView } from '../../lib/changes.js';
 import { hasStatus } from '../../lib/client.js';
 import { POLL_MS } from '../../lib/clusters.js';
 import { can, resourcePath, useGet, useList, useLoad } from '../../lib/data.js';
+import { decodeText } from '../../lib/fields.js';
 import { bytes } from '../../lib/format.js';
-import { findKind, qualify, WORKLOAD_KINDS } from '../../lib/kinds.js';
+import { CLAIMS, findKind, INGRESSES, qualify, SERVICES, WORKLOAD_KINDS } from '../../lib/kinds.js';
 import { breadcrumbs, deleteButton, kubectl, may, missingState, pageButton, selectName } from '../../lib/kubernetes.js';
 import { button, card, command, facts, loaded, notice, pageHeader, time } from '../../lib/parts.js';
 import { href } from '../../lib/router.js';
@@ -14,12 +15,22 @@ import { toYaml } from '../../lib/yaml.js';
 import { eventCard } from '../workloads/events.js';
 import { drawClaim } from './claim.js';
 import { Draft, findDraft } from './editor.js';
+import { drawIngress } from './ingress.js';
 import { drawService } from './service.js';
 
 /**
  * @import { KubeObject, Loaded } from '../../lib/data.js'
  * @import { Kind } from '../../lib/kinds.js'
  */
+
+/**
+ * The kinds that have more than Events and YAML.
+ * @type {Map<string, (object: KubeObject) => import('../../lib/view.js').View>}
+ */
+const DETAILS = new Map()
+  .set(qualify(INGRESSES), drawIngress)
+  .set(qualify(SERVICES), drawService)
+  .set(qualify(CLAIMS), drawClaim);
 
 /** @param {Kind} kind @param {string} name */
 const drawWay = (kind, name) => breadcrumbs('Objects', href('objects', { resource: qualify(kind) }), kind.kind, name);
@@ -80,8 +91,7 @@ export function drawObject(kind, named) {
   const body = [
     deletionTimestamp && notice('warn', `This ${kind.kind} is being deleted.${waits}`),
     mask.isLifted ? card('Values', facts(Object.entries(object.data ?? {}).map(drawValue))) : nothing,
-    qualify(kind) === 'services' ? drawService(object) : nothing,
-    qualify(kind) === 'persistentvolumeclaims' ? drawClaim(object) : nothing,
+    DETAILS.get(qualify(kind))?.(object) ?? nothing,
     kind.kind === 'Event' ? nothing : eventCard(kind, object),
     loaded(manifest, (read) => memo('yaml view', [read, mask.apply], () => yamlView(toYaml(read && mask.apply(read))))),
     command(kubectl('get', kind, named, '--output', 'yaml')),
@@ -91,10 +101,6 @@ export function drawObject(kind, named) {
 
 /** @param {string[]} entry A key and value of a Secret. @returns {[string, import('../../lib/view.js').View]} */
 function drawValue([key, base64]) {
-  const value = Uint8Array.from(atob(base64), (letter) => letter.charCodeAt(0));
-  try {
-    return [key, command(new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(value), `Copy ${key}`)];
-  } catch {
-    return [key, `${bytes(value.length)} of binary data`];
-  }
+  const text = decodeText(base64);
+  return [key, text === undefined ? `${bytes(atob(base64).length)} of binary data` : command(text, `Copy ${key}`)];
 }

@@ -6,7 +6,8 @@ import { hasStatus, request, toError, withQuery } from '../../lib/client.js';
 import { resourcePath } from '../../lib/data.js';
 import { openDialog } from '../../lib/dialog.js';
 import { findMarker, merge, splitLines } from '../../lib/diff.js';
-import { removeBookkeeping } from '../../lib/fields.js';
+import { decodeSecret, removeBookkeeping } from '../../lib/fields.js';
+import { qualify } from '../../lib/kinds.js';
 import { kubectl, objectHref } from '../../lib/kubernetes.js';
 import { button, notice } from '../../lib/parts.js';
 import { session } from '../../lib/session.js';
@@ -21,6 +22,7 @@ import { parseExactly, toYaml } from '../../lib/yaml.js';
  */
 
 const YAML = 'application/yaml';
+const SECRET_HELP = 'Write values as plain text under stringData. Binary values are under data, in base64.';
 
 /** The open drafts. They stay in memory, since they can have the values of Secrets. @type {Map<string, Draft>} */
 const drafts = new Map();
@@ -40,6 +42,7 @@ export class Draft {
   /** @param {Kind} kind @param {Named} object @param {Manifest} manifest */
   constructor(kind, object, manifest) {
     this.kind = kind;
+    this.isSecret = qualify(kind) === 'secrets';
     this.object = object;
     this.key = keyOf(kind, object);
     /** The version of the object that the user started to edit. */
@@ -53,7 +56,8 @@ export class Draft {
    * @param {Manifest | null} manifest
    */
   toEditable(manifest) {
-    return toYaml(manifest && removeBookkeeping(manifest, !this.kind.hasStatus));
+    const editable = manifest && removeBookkeeping(manifest, !this.kind.hasStatus);
+    return toYaml(editable && this.isSecret ? decodeSecret(editable) : editable);
   }
 
   focus() {
@@ -182,6 +186,7 @@ export class Draft {
 
     return html`${memo('conflict', [this, current, this.base], drawConflict)}
       ${marker > 0 ? html`<div role="alert">${notice('warn', both)}</div>` : nothing}
+      ${this.isSecret ? notice('info', SECRET_HELP) : nothing}
       ${yamlEditor(
         this,
         () => this.review(),

@@ -1,25 +1,22 @@
-// The details of a Service: its endpoints, and the Pods that it selects.
+// The details of a Service: its endpoints, the Pods that it selects, and the Ingresses that lead to it.
 
-import { useList } from '../../lib/data.js';
+import { can, useList } from '../../lib/data.js';
 import { selectLabels } from '../../lib/filter.js';
 import { judgePod } from '../../lib/health.js';
-import { ENDPOINT_SLICES, PODS } from '../../lib/kinds.js';
+import { ENDPOINT_SLICES, INGRESSES, PODS } from '../../lib/kinds.js';
 import { objectLink } from '../../lib/kubernetes.js';
 import { badge, card, facts, loaded, notice } from '../../lib/parts.js';
 import { table } from '../../lib/table.js';
+import { judgeService, listAddresses, listServiceNames } from '../../lib/traffic.js';
 import { html, memo } from '../../lib/view.js';
 import { healthBadge } from '../workloads/parts.js';
+import { healthNotice, linkList } from './parts.js';
 
 /**
  * @import { KubeObject, Loaded } from '../../lib/data.js'
  * @import { Pod } from '../../lib/kubernetes.js'
  * @import { Column } from '../../lib/table.js'
- * @typedef {{port?: number, protocol?: string, targetPort?: number | string, nodePort?: number}} Port
- * @typedef {KubeObject & {spec?: {type?: string, clusterIP?: string, externalName?: string, ports?: Port[],
- *   selector?: Record<string, string>},
- *   status?: {loadBalancer?: {ingress?: {ip?: string, hostname?: string}[]}}}} Service
- * @typedef {KubeObject & {ports?: Port[], endpoints?: {addresses: string[], conditions?: {ready?: boolean},
- *   targetRef?: {name?: string}}[]}} Slice
+ * @import { Ingress, Port, Service, Slice } from '../../lib/traffic.js'
  * @typedef {{key: string, address: string, ports: string, isReady: boolean, target?: string}} Endpoint
  */
 
@@ -52,15 +49,25 @@ function listEndpoints({ metadata, ports, endpoints }) {
   }));
 }
 
+/** @param {import('../../lib/kubernetes.js').Named} service @returns {Parameters<typeof facts>[0]} */
+function ingressFacts({ name, namespace }) {
+  /** @type {Ingress[] | undefined} */
+  const all = can('list', INGRESSES, namespace) ? useList(INGRESSES, { namespace }).value : undefined;
+  const names = all?.filter((ingress) => listServiceNames(ingress).includes(name)).map(({ metadata }) => metadata.name);
+  return names ? [['Ingresses', linkList('objects', INGRESSES, namespace, names)]] : [];
+}
+
 /** @param {Service} service */
-export function drawService({ metadata: { name, namespace }, spec = {}, status }) {
+export function drawService(service) {
+  const { metadata, spec = {} } = service;
+  const { name, namespace } = metadata;
   const labelSelector = selectLabels(spec.selector);
-  const external = status?.loadBalancer?.ingress?.map(({ ip, hostname }) => ip ?? hostname) ?? [];
   const details = facts([
     ['Type', spec.type],
-    ['Addresses', [spec.externalName ?? spec.clusterIP, ...external].join(', ')],
+    ['Addresses', [spec.externalName ?? spec.clusterIP, ...listAddresses(service)].join(', ')],
     ['Ports', spec.ports?.map(describePort).join(', ') || '–'],
     ['Selector', labelSelector || '–'],
+    ...ingressFacts(metadata),
   ]);
   if (spec.type === 'ExternalName') return card('Details', details);
 
@@ -83,7 +90,9 @@ export function drawService({ metadata: { name, namespace }, spec = {}, status }
     table({ label: 'Endpoints', rows: endpoints ?? [], key: ({ key }) => key, columns: ENDPOINT_COLUMNS, empty });
   const drawPods = (/** @type {Pod[]} */ rows) =>
     table({ label: 'Pods', rows, key: (pod) => pod.metadata.uid, columns: POD_COLUMNS, empty, sortBy: 'Name' });
-  return html`${fault && notice('warn', `${fault} Connections to this Service fail.`)}${card('Details', details)}
+  // Without endpoints to judge, only a pending load balancer has a message.
+  return html`${healthNotice(judgeService(service, {}))}
+    ${fault && notice('warn', `${fault} Connections to this Service fail.`)}${card('Details', details)}
     <div class="split">
       ${card('Endpoints', loaded(slices, drawEndpoints))}${pods && card('Pods', loaded(pods, drawPods))}
     </div>`;

@@ -5,7 +5,7 @@ import { useList } from '../../lib/data.js';
 import { indexWarnings } from '../../lib/health.js';
 import { EVENTS, WORKLOAD_KINDS } from '../../lib/kinds.js';
 import { linkOwners } from '../../lib/owners.js';
-import { html, memo, nothing } from '../../lib/view.js';
+import { memo } from '../../lib/view.js';
 
 /** @import { Loaded } from '../../lib/data.js' */
 
@@ -36,6 +36,6 @@ export function useBranches(namespace, neededKind) {
   return {
     value: needed.every(({ value }) => value) ? memo('branches', [...values, warnings], link) : undefined,
     error: needed.findLast(({ error }) => error)?.error,
-    refusalNote: unseen ? html`<p class="muted small">Kinds that you may not list: ${unseen}.</p>` : nothing,
+    refusal: unseen && `Kinds that you may not list: ${unseen}.`,
   };
 }

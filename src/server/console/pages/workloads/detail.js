@@ -1,15 +1,19 @@
 // One workload or Pod: its owner tree and rollout, its events, logs and terminal.
 
+import { listClaimNames } from '../../lib/claims.js';
+import { can, useList } from '../../lib/data.js';
 import { selectLabels } from '../../lib/filter.js';
 import { capitalize, count, plural } from '../../lib/format.js';
 import { countReplicas, findCondition, hasRollouts, judgeBranch, listStatuses } from '../../lib/health.js';
-import { PODS } from '../../lib/kinds.js';
+import { CLAIMS, PODS, SERVICES } from '../../lib/kinds.js';
 import { breadcrumbs, deleteButton, labelList, may, missingState, pageButton } from '../../lib/kubernetes.js';
-import { asPod, asWorkload, listFamily, listImages, listLineage, revisionOf } from '../../lib/owners.js';
+import { asPod, asWorkload, listFamily, listImages, listLineage, revisionOf, templateOf } from '../../lib/owners.js';
 import { card, facts, loaded, meter, notice, pageHeader, stat, tabs, time } from '../../lib/parts.js';
 import { href, hrefWith, route } from '../../lib/router.js';
+import { selects } from '../../lib/traffic.js';
 import { usageFacts, useUsage } from '../../lib/usage.js';
 import { html, nothing, repeat } from '../../lib/view.js';
+import { linkList } from '../objects/parts.js';
 import { restartButton, scaleButton } from './actions.js';
 import { cronButtons } from './cron.js';
 import { eventTable } from './events.js';
@@ -78,6 +82,7 @@ function drawSummary(branch) {
   const details = [
     ['Node', pod?.spec.nodeName && nodeLink(pod.spec.nodeName)],
     ['Address', pod?.status?.podIP],
+    ...linkFacts(branch),
     ['Images', listImages(branch).join(', ')],
     ...(usage ? usageFacts(branch.pods.map(usage)) : []),
     ['Schedule', spec?.schedule],
@@ -89,6 +94,26 @@ function drawSummary(branch) {
     ${hasRollouts(branch.kind) ? drawRollout(branch) : nothing}${pod && drawContainers(pod, usage?.(pod))}
     ${card('Owner tree', html`<ul class="tree" aria-label="Owner tree">${drawBranch(lineage[0], lineage)}</ul>`)}
     ${card('Details', facts(details.filter(([, value]) => value)))}`;
+}
+
+/**
+ * Returns links to the Services that select the Pods of a branch, and to the claims of those Pods.
+ * @param {Branch} branch @returns {[string, View][]}
+ */
+function linkFacts(branch) {
+  const { namespace } = branch.object.metadata;
+  /** @type {import('../../lib/traffic.js').Service[] | undefined} */
+  const all = can('list', SERVICES, namespace) ? useList(SERVICES, { namespace }).value : undefined;
+
+  const labelSets = [templateOf(branch), ...branch.pods].map(({ metadata }) => metadata?.labels);
+  const selecting = all?.filter((service) => labelSets.some((labels) => selects(service, labels))) ?? [];
+  const services = selecting.map(({ metadata }) => metadata.name);
+  const claims = [...new Set(branch.pods.flatMap(listClaimNames))];
+
+  return [
+    ['Services', services.length > 0 ? linkList('objects', SERVICES, namespace, services) : undefined],
+    ['Claims', claims.length > 0 ? linkList('objects', CLAIMS, namespace, claims) : undefined],
+  ];
 }
 
 /** @param {Branch} branch */
