@@ -68,6 +68,7 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "docs/operate/keys.md",
     "docs/operate/monitoring.md",
     "docs/start/install.md",
+    crate::provider::PAGE,
     crate::public_name::PAGE,
     pages::LOCAL_BACKUPS,
     pages::LOCAL_RESTORES,

@@ -39,6 +39,7 @@ mod packages;
 mod placements;
 mod port_forward;
 mod projects;
+mod provider;
 mod proxy;
 mod public_name;
 mod quilt;

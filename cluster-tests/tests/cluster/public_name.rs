@@ -15,7 +15,7 @@ pub(crate) const PAGE: &str = "docs/operate/public-name.md";
 
 /// Prepares what the page assumes: a public CA that all hosts trust, its certificate, the names, and a running nginx.
 /// Host 4 cannot connect to the replicas. The certificates `first` and `second` are only for servers.
-const PREPARE: &str = r#"key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -config /dev/null'
+pub(crate) const PREPARE: &str = r#"key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -config /dev/null'
     openssl req -x509 $key -subj '/CN=Public Root' -addext basicConstraints=critical,CA:true \
         -keyout public.key -out public.crt -days 90
     for name in first second; do
@@ -61,10 +61,7 @@ const CHECKS: [(&str, &str); 8] = [
         until kubectl --kubeconfig public.kubeconfig logs hello | grep -x hi; do sleep 0.2; done
         until quiltd operator certs list -o 'jsonpath={.agents.without}' | grep -x 0; do sleep 0.2; done"#,
     ),
-    (
-        "SPDY passes",
-        "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false kubectl --kubeconfig public.kubeconfig exec web -- true",
-    ),
+    ("SPDY passes", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false kubectl --kubeconfig public.kubeconfig exec web -- true"),
     (
         "a large body passes, and a watch is not held back",
         r#"head -c 1000000 /dev/zero > large
@@ -123,7 +120,7 @@ async fn follow_page(hosts: &Hosts) -> Result<()> {
     hosts.follow_page(PAGE).await
 }
 
-async fn add_logs(hosts: &Hosts, result: Result<()>) -> Result<()> {
+pub(crate) async fn add_logs(hosts: &Hosts, result: Result<()>) -> Result<()> {
     match result {
         Ok(()) => Ok(()),
         Err(error) => Err(error.context(hosts.logs(25).await)),

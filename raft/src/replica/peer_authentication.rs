@@ -16,7 +16,7 @@ use quilt_proto::ReplicaId;
 use quilt_tls::crypto_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio_rustls::TlsConnector;
@@ -35,7 +35,7 @@ use crate::transport::connection::Introduce;
 use crate::transport::control::introduce;
 use crate::transport::sockets::purpose::Purpose;
 use crate::transport::sockets::{
-    Channel, Listener, PeerIdentity, PeerStream, Tls, control, data, peer_name, snapshots, tls,
+    Channel, Listener, PeerIdentity, PeerStream, Tls, control, data, peer_name, relay, snapshots, tls,
 };
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -226,6 +226,28 @@ async fn a_client_checks_the_identity_of_the_server() {
         assert!(result.is_err(), "{what}");
     }
     assert_eq!(received_from(&replica), Vec::<u64>::new());
+    replica.shutdown().await;
+}
+
+/// A removed replica still has a valid certificate, as replica 4 has here.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_members_get_relay_connections() {
+    let authority = Authority::new();
+    let (replica, address, _silent) = one_of_three(&authority).await;
+    replica.serve_relays(Handle::current(), |mut stream| async move {
+        stream.write_u8(7).await.expect("written");
+        stream.shutdown().await.expect("closed");
+    });
+    let read_as = async |identity, id| {
+        let tls = Tls::new(ReplicaId(id), identity).expect("its own");
+        in_time(async { relay::dial(&tls, &address, 1).await?.read_u8().await }).await.ok()
+    };
+
+    let other = Authority::new();
+    let foreign = PeerIdentity { roots: vec![authority.root(), other.root()], ..other.identity(ReplicaId(2)) };
+    assert_eq!(read_as(foreign, 2).await, None);
+    assert_eq!(read_as(authority.identity(ReplicaId(4)), 4).await, None);
+    assert_eq!(read_as(authority.identity(ReplicaId(2)), 2).await, Some(7));
     replica.shutdown().await;
 }
 

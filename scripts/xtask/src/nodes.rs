@@ -17,7 +17,7 @@ pub(crate) const VARIABLE: &str = "QUILTD_NODE_PROGRAMS";
 /// each.
 const DEBIAN: &str = "base-files bash busybox-static containerd containernetworking-plugins coreutils curl dash \
     diffutils findutils grep gzip iproute2 jq libc-bin libstdc++6 mount nftables nginx openssl pebble procps prometheus \
-    promtool restic rsyslog rsyslog-kubernetes runc sed tar util-linux";
+    promtool restic rsyslog rsyslog-kubernetes runc sed tar tinyproxy-bin util-linux";
 
 const CONDA: [&str; 6] = [
     "kubernetes-node==1.34.3",

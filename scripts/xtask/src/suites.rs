@@ -185,6 +185,7 @@ const PAGES: &[(&str, &str)] = &[
     ("docs/operate/damaged-data.md", "documentation::page::operate_recovery"),
     ("docs/operate/logins.md", "documentation::page::start_another_node"),
     ("docs/operate/lost-quorum.md", "documentation::page::operate_recovery"),
+    ("docs/operate/provider.md", "provider::*"),
     ("docs/operate/public-name.md", "public_name::*"),
     ("docs/operate/rehearsal.md", "backups::pages::*"),
     ("docs/operate/restore.md", "backups::pages::*"),

@@ -101,7 +101,7 @@ use crate::control_plane::client::{ControlPlane, parse_server};
 use crate::control_plane::events;
 use crate::control_plane::events::EventReporter;
 use crate::control_plane::gateway::Gateway;
-use crate::control_plane::replicas::{Refresh, Replicas};
+use crate::control_plane::replicas::{Refresh, Replicas, append_proxy};
 use crate::control_plane::session::Session;
 use crate::control_plane::tunnel::TunnelKeeper;
 use crate::endpoint::kubelet::KubeletServer;
@@ -300,7 +300,7 @@ async fn serve(
     let name = options.name.clone().map_or_else(facts::name, Ok)?;
     let address = match options.address {
         Some(address) => address,
-        None => facts::detect_address(&servers).await,
+        None => facts::detect_address(&append_proxy(&servers)).await,
     };
 
     let certificate = certificate::KubeletCertificate::load_or_create(data, &name, address)?;

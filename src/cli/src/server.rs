@@ -105,9 +105,9 @@ pub(crate) struct Server {
     /// quiltd agent runs need no entry.
     #[arg(long, env = "QUILTD_WEBHOOK_ALLOW", value_delimiter = ',', value_name = "HOST[:PORT]")]
     webhook_allow: Vec<WebhookAllow>,
-    /// Connect to nodes, and to endpoints of Services without an agent, only in this network, such as 10.0.0.0/16;
-    /// repeatable. Without this flag, a new control plane on several hosts reaches only the nodes of the built-in
-    /// cluster 'default'.
+    /// Dial kubelets and the addresses of Services only in this network, such as 10.0.0.0/16; repeatable. Agents need no
+    /// entry, because they open a tunnel. Without this flag, a new control plane on several hosts dials only the nodes
+    /// of the built-in cluster 'default'.
     #[arg(long, env = "QUILTD_NODE_ALLOW", value_delimiter = ',', value_parser = network, value_name = "CIDR")]
     node_allow: Vec<IpNet>,
     /// Add-on from this program to install in the built-in cluster 'default'; repeatable. An add-on is applied again

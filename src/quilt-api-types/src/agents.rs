@@ -256,6 +256,7 @@ pub struct Heartbeat {
     /// for as long as its heartbeats have this field.
     #[schemars(length(min = 1, max = 1_024))]
     pub network_problem: Option<String>,
+    /// The state of the node's tunnel. Replicas dial a node whose heartbeats lack this field.
     pub tunnel: Option<crate::tunnel::TunnelReport>,
     /// The node's key for WireGuard, and the nodes that it cannot reach. A heartbeat with the state `ready` that lacks
     /// this field removes both.

@@ -33,6 +33,7 @@ pub mod storage;
 pub mod support;
 pub mod tenants;
 pub mod traefik;
+pub mod tunnel;
 mod verbatim;
 pub mod volume_backups;
 mod words;

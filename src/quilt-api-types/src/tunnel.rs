@@ -8,7 +8,7 @@ pub const ANNOTATION: &str = "quilt.sh/tunnel";
 /// The condition that a Node has while its agent cannot open the tunnel.
 pub const CONDITION: &str = "TunnelUnavailable";
 
-/// The state of the node's tunnel. Replicas dial a node whose heartbeats lack it.
+/// What an agent that opens a tunnel reports about it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TunnelReport {
     /// Why the agent cannot open its tunnel. The Node has the condition `TunnelUnavailable` for as long as its heartbeats

@@ -62,7 +62,7 @@ pub enum Feature {
     /// A join token has an id and a creator, and is revoked with that creator. Earlier releases would keep accepting
     /// it.
     RevocableJoinTokens,
-    /// Controllers store conditions that were only derived before, such as that the Pods of a lost node are not ready.
+    /// Further conditions are stored, such as that the Pods of a lost node are not ready, or that a node has no tunnel.
     /// Earlier releases would not clear these conditions.
     WrittenConditions,
     /// A cluster can send the traffic between its nodes through WireGuard. Earlier releases would drop the setting from a

@@ -121,9 +121,7 @@ impl TunnelKeeper {
         let (end, ended) = oneshot::channel();
         tunnels.spawn(async move { drop(end.send(tunnel::serve(connection, accept, retired.map(drop)).await)) });
 
-        let moved = async {
-            while in_use.changed().await.is_ok() && in_use.borrow().as_ref() == Some(&replica.url) {}
-        };
+        let moved = async { while in_use.changed().await.is_ok() && in_use.borrow().as_ref() == Some(&replica.url) {} };
         let succeeded = async {
             sleep(LIFETIME_MIN).await;
             if self.problem.send_if_modified(|problem| problem.take().is_some()) {

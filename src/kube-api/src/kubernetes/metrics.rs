@@ -68,6 +68,7 @@ impl Api {
         self.limits.register_metrics(&mut registry);
         self.budgets.register_metrics(&mut registry);
         self.logins.register_metrics(&mut registry);
+        self.writer.outbound.tunnels.register_metrics(&mut registry);
         if let Some(external) = &self.options.external {
             external.register_metrics(&mut registry);
         }

@@ -99,7 +99,10 @@ impl Device {
         let mut result = Ok(());
         for (key, change) in changes {
             match self {
-                Self::Kernel(device) => result = result.and(device.change(key, &change)),
+                Self::Kernel(device) => {
+                    let changed = device.change(key, &change);
+                    result = result.and(changed);
+                }
                 Self::Userspace(device) => device.change(key, change),
             }
         }
@@ -134,7 +137,8 @@ impl WireGuard {
         let raised = links::raise_wireguard(layout, uplink).await;
 
         let Some((device, _)) = &mut self.device else { return raised };
-        let changed = device.read().and_then(|found| device.change(self.endpoints.set_peers(peers, &found, Instant::now())));
+        let changed =
+            device.read().and_then(|found| device.change(self.endpoints.set_peers(peers, &found, Instant::now())));
         if let Err(error) = changed {
             // The next attempt then writes all peers again.
             self.endpoints = Endpoints::default();
@@ -161,7 +165,10 @@ impl WireGuard {
                 let device = userspace::Device::open(&self.key, socket).map_err(|error| {
                     format!("the kernel has no WireGuard, and /dev/net/tun fails ({error}): load the module wireguard or tun")
                 })?;
-                info!(port, "the kernel has no WireGuard: it runs in the agent, and is interrupted while the agent is stopped");
+                info!(
+                    port,
+                    "the kernel has no WireGuard: it runs in the agent, and is interrupted while the agent is stopped"
+                );
                 Device::Userspace(device)
             }
         };

@@ -46,7 +46,9 @@ pub(crate) async fn repeats(
     body: &Map<String, Value>,
 ) -> Result<bool, Problem> {
     let Route::Agent { cluster, node, .. } = *route else { return Ok(false) };
-    let Some(last) = agents.unchanged.find(call.headers, cluster, node, Origin::of(call), body) else { return Ok(false) };
+    let Some(last) = agents.unchanged.find(call.headers, cluster, node, Origin::of(call), body) else {
+        return Ok(false);
+    };
     let Ok(measured) = usage::read_metrics(body) else { return Ok(false) };
 
     let outcome = agents.heartbeats.send(call.replica(), Beat::Unchanged(last), measured, call.remaining()).await?;

@@ -192,6 +192,8 @@ fn describe_file(media_type: &str) -> Value {
 fn describe_answer(operation: &Operation) -> Value {
     match operation.media_type {
         Some(media_type) => describe_file(media_type),
+        // A response that switches protocols has no body.
+        None if operation.answer.0 == 101 => json!({}),
         None => json!({"application/json": {"schema": reference(operation.answer.1)}}),
     }
 }

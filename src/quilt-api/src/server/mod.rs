@@ -15,9 +15,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use axum::extract::ConnectInfo;
 use axum::Router;
 use axum::body::Body;
+use axum::extract::ConnectInfo;
 use http::header::DATE;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Request, Response};

@@ -38,6 +38,7 @@ fn call<'a>(api: &'a Arc<Api>, headers: &'a HeaderMap, tenant_keys: &'a Presente
         attempts: Box::leak(Box::new(Arc::new(Attempts::new(&api.writer)))),
         audit_event: Box::leak(Box::<PendingEvent>::default()),
         role: Role::View,
+        client_address: None,
     }
 }
 

@@ -90,7 +90,8 @@ mod tests {
         let home = Home::open(&dir, Identity { cluster: "test".into(), replica: 1 }).expect("a data directory");
         let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), Replica::memory(ReplicaId(1)).await);
         let listen = "127.0.0.1:0".parse().expect("an address");
-        let workers = crate::operator::Workers::new(&api, &home, listen, quilt_raft::LevelHold::default());
+        let names = crate::operator::PublicNames { sni: std::sync::Arc::default(), of_proxies: Vec::new() };
+        let workers = crate::operator::Workers::new(&api, &home, listen, quilt_raft::LevelHold::default(), names);
         let router = crate::operator::router(&api, &home, &quilt_host::secret::sha256_hex("qa_first"), workers);
 
         for path in [

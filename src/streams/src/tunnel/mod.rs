@@ -81,7 +81,10 @@ impl Tunnel {
             let mut socket = Socket::of_replica(io).await;
             let first = tokio::select! {
                 first = received.recv() => first,
-                arrived = socket.wait_for_data() => return arrived.and(Err(io::Error::other("the node has spoken first"))),
+                arrived = socket.wait_for_data() => {
+                    arrived?;
+                    return Err(io::Error::other("the node has sent data before the first stream"));
+                }
             };
 
             // The box keeps the state of HTTP/2 out of the future of a tunnel that is never used.

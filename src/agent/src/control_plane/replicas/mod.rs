@@ -25,7 +25,7 @@ use tracing::{info, warn};
 use self::members::Members;
 pub use self::members::read_advertised;
 use self::proxy::PROXY;
-pub(crate) use self::proxy::use_proxy;
+pub(crate) use self::proxy::{append_proxy, use_proxy};
 pub(crate) use self::race::race;
 use self::replica::Health;
 pub use self::replica::Replica;
@@ -120,7 +120,13 @@ impl Replicas {
         }
 
         Self {
-            inner: Arc::new(Inner { given, discovery, timeout, state: Mutex::new(state), in_use: watch::Sender::default() }),
+            inner: Arc::new(Inner {
+                given,
+                discovery,
+                timeout,
+                state: Mutex::new(state),
+                in_use: watch::Sender::default(),
+            }),
             measures_round_trips: false,
         }
     }
@@ -273,7 +279,9 @@ impl Replicas {
                 return Ok(replica.health() != Health::Failed);
             }
             Err(error) => {
-                replica.mark_failed(&root_cause(&error));
+                let proxy = error.url().and_then(|url| PROXY.describe(url));
+                let way = proxy.map(|proxy| format!(" (through the proxy {proxy} of HTTPS_PROXY)")).unwrap_or_default();
+                replica.mark_failed(&format!("{}{way}", root_cause(&error)));
                 error.url().inspect(|url| PROXY.note_failure(url));
                 return Err(error);
             }

@@ -124,6 +124,13 @@ fn is_supported(proxy: &Intercept) -> bool {
     proxy.uri().scheme_str() == Some("http")
 }
 
+/// Returns `servers`, followed by their proxy. Behind a proxy, a host may have neither their addresses nor a route to them.
+pub(crate) fn append_proxy(servers: &[Url]) -> Vec<Url> {
+    let proxy = servers.iter().find_map(|server| PROXY.find_named(server));
+    let proxy = proxy.and_then(|proxy| Url::parse(&proxy.uri().to_string()).ok());
+    servers.iter().cloned().chain(proxy).collect()
+}
+
 /// Lets a client of the replicas use the proxy of the environment.
 pub(crate) fn use_proxy(builder: ClientBuilder) -> ClientBuilder {
     let mut proxy = Proxy::custom(|url| PROXY.describe(url));
@@ -151,7 +158,9 @@ mod tests {
         for proxied in ["https://api.example.com", "https://10.2.0.1:6443", "https://[fd00::1]:6443"] {
             assert_eq!(describe(proxied).as_deref(), Some("http://proxy:3128/"), "{proxied}");
         }
-        for direct in ["https://localhost:1", "https://127.0.0.9", "https://[::1]", "https://10.1.0.1", "https://a.corp"] {
+        for direct in
+            ["https://localhost:1", "https://127.0.0.9", "https://[::1]", "https://10.1.0.1", "https://a.corp"]
+        {
             assert_eq!(describe(direct), None, "{direct}");
         }
     }
@@ -164,7 +173,11 @@ mod tests {
         for (outcomes, ways) in [("+--", "ppp"), ("---", "dpd"), ("-++", "ddd"), ("-+-+-", "ddppp")] {
             let proxy = create_proxy("http://proxy:3128");
             let note = |outcome| {
-                if outcome == '+' { proxy.note_success(&url) } else { proxy.note_failure(&url) }
+                if outcome == '+' {
+                    proxy.note_success(&url)
+                } else {
+                    proxy.note_failure(&url)
+                }
                 if proxy.choose(&url).is_some() { 'p' } else { 'd' }
             };
 

@@ -339,7 +339,7 @@ fn text(status: StatusCode, text: &str) -> Response<Body> {
     respond(status, box_body(Full::new(Bytes::copy_from_slice(text.as_bytes()))))
 }
 
-fn box_body(body: Full<Bytes>) -> Body {
+fn box_body(body: impl hyper::body::Body<Data = Bytes, Error = Infallible> + Send + Sync + 'static) -> Body {
     BodyExt::boxed(body.map_err(|never| match never {}))
 }
 

@@ -23,8 +23,9 @@ pub(super) async fn accept(permit: OwnedSemaphorePermit, request: Request<Incomi
 
     let dialled = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into()));
     let server = dialled.and_then(|server| server.set_nodelay(true).map(|()| server));
-    let server = server
-        .map_err(|error| refusal(StatusCode::BAD_GATEWAY, &format!("dial tcp {address}: {}", describe_error(&error))))?;
+    let server = server.map_err(|error| {
+        refusal(StatusCode::BAD_GATEWAY, &format!("dial tcp {address}: {}", describe_error(&error)))
+    })?;
 
     switch(request, move |io| async move {
         relay(io, server, IDLE_TIMEOUT, |_| ()).await;

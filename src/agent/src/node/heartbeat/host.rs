@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use procfs::FromRead;
 use procfs::process::Stat;
-use quilt_api_types::agents::{Heartbeat, HostClaim};
+use quilt_api_types::agents::HostClaim;
 use quilt_api_types::nodes::NodeState;
 use quilt_durable as durable;
 use serde::{Deserialize, Serialize};
@@ -95,8 +95,8 @@ impl Host {
         }
 
         info!("the data directory was last used elsewhere: waiting to see whether another host still runs this node");
-        let host = Some(HostClaim { is_waiting: Some(true), ..self.claim(false) });
-        let heartbeat = Heartbeat { state: NodeState::Ready.to_string(), host, ..Heartbeat::default() };
+        let host = HostClaim { is_waiting: Some(true), ..self.claim(false) };
+        let heartbeat = super::create_bare_heartbeat(NodeState::Ready, host);
 
         // The heartbeat is repeated during the whole wait, so this host is also refused in favor of an original that
         // has only just booted.

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt;
-use quilt_api_types::agents::{DeviceCount, Heartbeat, NodeImage, NodeReport};
+use quilt_api_types::agents::{DeviceCount, Heartbeat, HostClaim, NodeImage, NodeReport};
 use quilt_api_types::nodes::NodeState;
 use quilt_api_types::tunnel::TunnelReport;
 use tokio::sync::watch;
@@ -22,6 +22,7 @@ use tracing::{debug, info, warn};
 
 use self::host::Host;
 use crate::control_plane::client::{RetryBackoff, parse_server};
+use crate::control_plane::replicas::append_proxy;
 use crate::control_plane::session::{Session, SessionError};
 use crate::endpoint::usage::UsageMeter;
 use crate::host::facts;
@@ -178,6 +179,12 @@ pub(crate) async fn run(
     }
 }
 
+/// Returns a heartbeat that reports nothing about the node, but that its agent opens a tunnel.
+fn create_bare_heartbeat(state: NodeState, host: HostClaim) -> Heartbeat {
+    let tunnel = Some(TunnelReport::default());
+    Heartbeat { state: state.to_string(), host: Some(host), tunnel, ..Heartbeat::default() }
+}
+
 /// Returns a problem as one line of the length that a heartbeat may have.
 fn clip_problem(text: &str) -> String {
     text.replace(char::is_control, " ").chars().take(PROBLEM_CHARACTERS_MAX).collect()
@@ -202,7 +209,7 @@ async fn prepare_for_new_address(node: &NodeInfo, options: &AgentOptions) -> boo
     }
 
     let servers: Vec<_> = options.servers.iter().filter_map(|server| parse_server(server).ok()).collect();
-    let detected = timeout(MEASURE_TIMEOUT, facts::detect_address(&servers)).await;
+    let detected = timeout(MEASURE_TIMEOUT, facts::detect_address(&append_proxy(&servers))).await;
     let Some(address) = detected.ok().filter(|new| *new != node.address && !new.is_loopback()) else { return false };
 
     info!(%address, "the host has another address: restarting with it");
@@ -212,8 +219,7 @@ async fn prepare_for_new_address(node: &NodeInfo, options: &AgentOptions) -> boo
 /// Reports the node as not ready at shutdown, so that the control plane need not wait for missing heartbeats. Best
 /// effort.
 pub(crate) async fn report_not_ready(session: &Session, host: &Host, trust: &Trust) {
-    let body =
-        Heartbeat { state: NodeState::NotReady.to_string(), host: Some(host.claim(false)), ..Heartbeat::default() };
+    let body = create_bare_heartbeat(NodeState::NotReady, host.claim(false));
     let heartbeat = session.heartbeat(&body, trust.sha256(), None);
 
     match timeout(LAST_HEARTBEAT_TIMEOUT, heartbeat).await {

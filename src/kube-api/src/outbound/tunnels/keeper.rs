@@ -103,7 +103,7 @@ async fn wait_until_useless(replica: &Replica, owner: &TunnelOwner, holder: &Arc
         }
 
         let is_idle = Arc::strong_count(holder) <= REFERENCES_WITHOUT_STREAMS;
-        let is_removed = matches!(owner.exists(replica), Ok(false) | Err(ReadError::Dropped { .. }));
+        let is_removed = matches!(owner.exists(replica), Ok(false) | Err(ReadError::Dropped));
         if is_removed || is_idle && !replica.has_contact() {
             return;
         }

@@ -20,6 +20,8 @@ use std::time::Duration;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt, TryFutureExt};
 use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
 use quilt_raft::Replica;
 use quilt_shares::{Holder, Pool};
 use quilt_streams::tunnel::{Stream, Tunnel};
@@ -81,8 +83,9 @@ impl Tunnels {
         tunnels
     }
 
-    pub(crate) fn count(&self) -> usize {
-        self.open.lock().len()
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let count = i64::try_from(self.open.lock().len()).unwrap_or(i64::MAX);
+        registry.register("quiltd_tunnels", "Tunnels of agents that end at this replica", ConstGauge::new(count));
     }
 
     pub(super) fn ends_here(&self, node: &NodeId) -> bool {

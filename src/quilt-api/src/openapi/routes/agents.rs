@@ -11,7 +11,7 @@ use quilt_kube_api::http::problem::Code;
 use serde_json::json;
 
 use super::Group;
-use crate::openapi::operation::{Parameter, Path, action, get, post};
+use crate::openapi::operation::{Parameter, Path, action, get, post, upgrade};
 use crate::openapi::route::{AgentVerb, Route};
 
 pub(super) static GROUP: Group = Group {
