@@ -60,7 +60,34 @@ async fn a_workload_is_run_from_the_command_line() -> Result<()> {
     cli.run("node delete node-2 --yes").await?;
     ensure!(cli.run("node list -o name").await? == "node-1");
 
+    check_node_with_problems(&cluster).await?;
+
     cluster.passed();
+    Ok(())
+}
+
+/// No command shows a node as only `ready` if it lacks its tunnel, or cannot reach its peers.
+async fn check_node_with_problems(cluster: &Cluster) -> Result<()> {
+    let operator = Cli::of(cluster, 1)?;
+    let status = operator.run("status").await?;
+    ensure!(!status.contains("problems"), "{status}");
+
+    let node = serde_json::json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "remote"}, "status": {
+        "conditions": [
+            {"type": "Ready", "status": "True"},
+            {"type": "DiskPressure", "status": "False"},
+            {"type": "TunnelUnavailable", "status": "True", "message": "the proxy refuses"},
+            {"type": "PeersUnreachable", "status": "True", "message": "node-1 is silent"},
+        ],
+    }});
+    cluster.admin(1)?.post("/api/v1/nodes", &node).await?.expect(201)?;
+
+    let status = operator.run("status").await?;
+    ensure!(status.contains("1 ready node has problems: remote (TunnelUnavailable, PeersUnreachable);"), "{status}");
+    let list = tenant(cluster, 1)?.run("node list").await?;
+    ensure!(list.contains(" ready, TunnelUnavailable, PeersUnreachable "), "{list}");
+    let details = tenant(cluster, 1)?.run("node get remote").await?;
+    ensure!(details.contains("TunnelUnavailable: the proxy refuses\nPeersUnreachable: node-1 is silent"), "{details}");
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use quilt_api_types::Verbatim;
-use quilt_api_types::nodes::{self, NodeDetails, NodeState};
+use quilt_api_types::nodes::{self, NodeDetails, NodeProblem, NodeState};
 use quilt_host::exit::Failure;
 use quilt_host::output;
 use reqwest::Method;
@@ -43,7 +43,7 @@ enum NodeVerb {
     /// List nodes, oldest first.
     #[command(after_help = "Examples:\n  quiltd node list\n  quiltd node list -o wide")]
     List,
-    /// Show a node and the placements (Pods) on it.
+    /// Show a node, its problems, and the placements (Pods) on it.
     #[command(after_help = "Examples:\n  quiltd node get node-1\n  quiltd node get node-1 -o yaml")]
     Get {
         /// Name or ID of the node.
@@ -126,6 +126,9 @@ impl Node {
         let Some(detail) = self.output.detail() else { return self.output.show(&response, |_| {}) };
 
         listing::table(&Nodes::default(), [&response.node], detail);
+        for NodeProblem { condition, message } in &response.node.problems {
+            output::line(&output::printable(&format!("{condition}: {message}")));
+        }
         Placements::print_of(cluster, |placement| placement.node_id.as_ref() == Some(&node.id), detail).await
     }
 }
@@ -216,10 +219,15 @@ impl Resource for Nodes {
     }
 }
 
-/// Returns the text for the column STATE. It adds that a ready node is cordoned, since such a node gets no placements.
+/// Returns the text for the column STATE. It adds what the word `ready` alone would hide.
 fn state(node: &nodes::Node) -> String {
-    let cordoned = node.state == NodeState::Ready && !node.schedulable;
-    format!("{}{}", node.state, if cordoned { ", cordoned" } else { "" })
+    let mut words = vec![node.state.name()];
+    if node.state == NodeState::Ready && !node.schedulable {
+        words.push("cordoned");
+    }
+
+    words.extend(node.problems.iter().map(|problem| problem.condition.as_str()));
+    words.join(", ")
 }
 
 fn joined(texts: impl Iterator<Item = String>) -> String {

@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use quilt_api_types::Verbatim;
+use quilt_api_types::nodes::NodeProblem;
 use quilt_api_types::restart::{Roll, Stop};
 use quilt_api_types::status::{self, FeatureLevels, Inactive, Member, Scanned};
 use quilt_host::exit::{self, Failure, hinted};
@@ -13,6 +14,8 @@ use quilt_host::output;
 use quilt_host::restart::plan;
 use quilt_host::tls::reported::reported;
 use quilt_host::tls::validity::{self, Validity};
+use quilt_values::{condition, field};
+use serde_json::Value;
 
 use crate::client::{Connection, LEADER_STATUS, duration};
 use crate::format::Output;
@@ -22,11 +25,19 @@ use crate::listing::cell;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// `--wait` does not wait for a joining replica that has been silent for this long.
 const JOINING_SILENT_MS: u64 = 5_000;
+/// The nodes of the built-in cluster. The replica answers from its own state.
+const NODES: &str = "/api/v1/nodes?resourceVersion=0";
+const NODES_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most nodes that the line about their problems names.
+const NAMED_NODES_MAX: usize = 3;
 
 /// Show the health of the control plane, its leader, and the progress of each replica.
 ///
 /// The status comes from the leader. Without a leader, the status comes from the replica that answers, which knows less
 /// about the others, and the exit code is 4.
+///
+/// A last line names the nodes of the built-in cluster 'default' that are ready but have a problem, such as peers that
+/// they cannot reach. quiltd node list shows all nodes of a cluster.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd status --ca ca.crt --token-file admin.key\n  quiltd status -o json --ca ca.crt --token-file admin.key\n  quiltd status -o jsonpath={.leader} --ca ca.crt --token-file admin.key\n  quiltd status --wait=5m --ca ca.crt --token-file admin.key"
@@ -59,9 +70,24 @@ impl Status {
             Some(limit) => self.wait_until_healthy(limit)?,
             None => self.fetch(&self.connection)?,
         };
-        let shown = self.output.show(&status, |status| table(status));
+        let shown = self.output.show(&status, |status| {
+            table(status);
+            if status.are_replicas_healthy() && self.wait.is_none() {
+                self.print_node_problems();
+            }
+        });
         require_leader(&status)?;
         shown
+    }
+
+    fn print_node_problems(&self) {
+        let connection = Connection { timeout: self.connection.timeout.min(NODES_TIMEOUT), ..self.connection.clone() };
+        // Some keys may read the status, but no objects.
+        if let Ok(nodes) = connection.get(NODES)
+            && let Some(line) = describe_node_problems(&nodes)
+        {
+            output::line(&output::printable(&line));
+        }
     }
 
     fn fetch(&self, connection: &Connection) -> anyhow::Result<Verbatim<status::Status>> {
@@ -188,6 +214,27 @@ fn table(status: &status::Status) {
     if let Some(scan) = status.scanned.as_deref() {
         output::line(&describe_scan(scan));
     }
+}
+
+/// Returns the line about the nodes that `kubectl get nodes` shows as `Ready` although they have a problem.
+fn describe_node_problems(nodes: &Value) -> Option<String> {
+    let mut named = Vec::new();
+    for node in field::items(nodes, &["items"]).iter().filter(|node| condition::is_true(node, "Ready")) {
+        let conditions: Vec<String> = NodeProblem::list(node).into_iter().map(|problem| problem.condition).collect();
+        if !conditions.is_empty() {
+            named.push(format!("{} ({})", field::text_or_empty(node, &["metadata", "name"]), conditions.join(", ")));
+        }
+    }
+    if named.is_empty() {
+        return None;
+    }
+
+    let count = output::counted(named.len() as u64, "ready node has", "ready nodes have");
+    if named.len() > NAMED_NODES_MAX {
+        named.truncate(NAMED_NODES_MAX);
+        named.push("…".to_owned());
+    }
+    Some(format!("cluster default: {count} problems: {}; quiltd node get says more", named.join(", ")))
 }
 
 /// Says how far a rolling restart has come, such as `2 of 3 replicas` or `3 replicas and 5 agents`.

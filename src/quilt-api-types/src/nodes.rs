@@ -3,7 +3,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::Number;
+use serde_json::{Number, Value};
 
 use crate::network::UnreachablePeers;
 use crate::words::words;
@@ -67,10 +67,40 @@ pub struct Node {
     /// The other nodes whose Pods this node cannot reach. Absent if there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unreachable_peers: Option<UnreachablePeers>,
+    /// What is wrong with the node, apart from its `state`. Absent if nothing is.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<NodeProblem>,
     /// Unix seconds, exact to 10 s.
     pub last_heartbeat_at: Option<u64>,
     /// Unix seconds.
     pub created_at: u64,
+}
+
+/// A fault that a node can have although it is ready.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct NodeProblem {
+    /// The type of the Node's condition, such as `DiskPressure`, `TunnelUnavailable` or `PeersUnreachable`.
+    pub condition: String,
+    pub message: String,
+}
+
+impl NodeProblem {
+    /// The endings of the types of conditions that name a fault. `judgeNode` of the web console has the same list.
+    const ENDINGS: [&str; 3] = ["Pressure", "Unavailable", "Unreachable"];
+
+    /// Returns the problems of a Kubernetes Node.
+    #[must_use]
+    pub fn list(node: &Value) -> Vec<Self> {
+        let mut problems = Vec::new();
+        for condition in node["status"]["conditions"].as_array().into_iter().flatten() {
+            let text = |field: &str| condition[field].as_str().unwrap_or_default();
+            if text("status") == "True" && Self::ENDINGS.iter().any(|ending| text("type").ends_with(ending)) {
+                problems.push(Self { condition: text("type").to_owned(), message: text("message").to_owned() });
+            }
+        }
+        problems
+    }
 }
 
 /// Keeps away placements that do not tolerate it, as in Kubernetes.

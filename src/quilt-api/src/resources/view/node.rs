@@ -1,6 +1,6 @@
 //! Renders Kubernetes Node objects as the nodes of the Quilt API.
 
-use quilt_api_types::nodes::{Allocation, Node, NodeState, Taint};
+use quilt_api_types::nodes::{Allocation, Node, NodeProblem, NodeState, Taint};
 use quilt_kube_api::store::StoredObject;
 use quilt_values::{condition, field, well_known};
 use serde::Deserialize;
@@ -85,6 +85,7 @@ pub(crate) fn render(cluster: &str, node: &StoredObject) -> Node {
         gpu_runtime: json_annotation(node, well_known::GPU_RUNTIME),
         vmm_runtime: json_annotation(node, well_known::VMM_RUNTIME),
         unreachable_peers: unreachable.filter(|peers| peers.count > 0),
+        problems: NodeProblem::list(&node.value),
         last_heartbeat_at: None,
         created_at: node.created_at(),
     }
