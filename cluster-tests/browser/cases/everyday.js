@@ -4,7 +4,18 @@
 import assert from 'node:assert/strict';
 import { mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { configMap, createBlog, createKey, createShop, deployment, object, PASSWORD, podSpec, WEB, waitForPods } from '../lib/objects.js';
+import {
+  configMap,
+  createBlog,
+  createKey,
+  createShop,
+  deployment,
+  object,
+  PASSWORD,
+  podSpec,
+  WEB,
+  waitForPods,
+} from '../lib/objects.js';
 import { openConsole, plane, setUp, test } from '../lib/suite.js';
 import { SECRET_PAGE, SERVICE_PAGE, WEB_PAGE } from '../lib/views.js';
 import { until } from '../lib/wait.js';
@@ -312,4 +323,19 @@ test('faults of traffic, storage and add-ons are on the Overview, and links lead
 
   const viewer = await openConsole('overview?namespace=blog', (await createKey(plane, 'reader', 'view')).api_key, 3);
   await viewer.see(/as far as it could be checked.*may not list ingressclasses/s);
+});
+
+test('a ready node without its tunnel is a problem', async () => {
+  const conditions = [
+    { type: 'Ready', status: 'True' },
+    { type: 'TunnelUnavailable', status: 'True', message: 'the proxy refuses' },
+  ];
+  const tab = await openConsole('overview?namespace=blog');
+  const node = object('Node', 'remote', { spec: { unschedulable: true }, status: { conditions } });
+  await plane.call('POST', '/api/v1/nodes', node);
+
+  await tab.see(/TunnelUnavailable.*the proxy refuses/s, entry(tab, 'Problems', 'remote Node'));
+  await tab.see(/Nodes without problems\s*1 of 2/);
+  await tab.go('nodes');
+  await tab.see('TunnelUnavailable', tab.row('Nodes', 'remote'));
 });

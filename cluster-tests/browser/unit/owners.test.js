@@ -126,17 +126,14 @@ test('a CronJob is as healthy as its last run, even if that Job is gone', () => 
   assert(!fails([], { lastScheduleTime: '1', active: [{}] }));
 });
 
-test('a node needs attention if it is not ready, or any condition tells of a fault', () => {
+test('a node needs attention if it is not ready, under pressure or cut off', () => {
   assert.equal(judgeNode({}).text, 'Not ready');
   for (const [type, status, expected] of [
     ['DiskPressure', 'True', 'DiskPressure'],
     ['PeersUnreachable', 'True', 'PeersUnreachable'],
     ['PeersUnreachable', 'False', 'Ready'],
-    ['KernelDeadlock', 'True', 'KernelDeadlock'],
-    ['TunnelNotConnected', 'True', 'TunnelNotConnected'],
-    ['TunnelConnected', 'False', 'TunnelConnected: False'],
-    ['TunnelConnected', 'True', 'Ready'],
-    ['EtcdIsVoter', 'True', 'Ready'],
+    ['TunnelUnavailable', 'True', 'TunnelUnavailable'],
+    ['Custom', 'True', 'Ready'],
   ]) {
     const conditions = [
       { type: 'Ready', status: 'True' },

@@ -33,7 +33,8 @@ export function indexUsers(pods) {
 }
 
 /** @param {Claim} claim @param {StorageClass[] | undefined} classes */
-export const findClass = ({ spec }, classes) => classes?.find(({ metadata }) => metadata.name === spec?.storageClassName);
+export const findClass = ({ spec }, classes) =>
+  classes?.find(({ metadata }) => metadata.name === spec?.storageClassName);
 
 /** Returns the period of a claim's backups, or `off`. @param {Claim} claim @param {StorageClass} [storageClass] */
 export const scheduleOf = ({ metadata }, storageClass) =>
@@ -51,7 +52,8 @@ export function judgeClaim(claim, { classes, users, warning }) {
   if (claim.metadata.deletionTimestamp) return { tone: 'idle', text: 'Terminating' };
   if (phase === 'Bound') return { tone: 'ok', text: 'Bound' };
   if (phase === 'Lost') return { tone: 'bad', text: 'Lost', message: warning ?? `Its volume ${volumeName} is gone.` };
-  if (volumeName) return { tone: 'warn', text: 'Pending', message: warning ?? `It waits for the volume ${volumeName}.` };
+  if (volumeName)
+    return { tone: 'warn', text: 'Pending', message: warning ?? `It waits for the volume ${volumeName}.` };
   if (!className) return { tone: 'warn', text: 'Pending', message: warning ?? 'It has no class, and no volume fits.' };
 
   const storageClass = findClass(claim, classes);

@@ -15,11 +15,8 @@ import { asPod, asWorkload, listFamily } from './owners.js';
  */
 const REDUNDANT_WARNINGS = ['BackOff', 'FailedScheduling'];
 
-/**
- * The types of a node's conditions that should be true. By the convention of kubelets and of the node problem detector,
- * any other type names a fault.
- */
-const GOOD_CONDITION = /(?<!Not)(Ready|Reachable|Connected|Healthy|Available|Established|Voter)$/;
+/** The types of a node's conditions that name a fault. `NodeProblem` of the Quilt API has the same list. */
+const NODE_FAULT = /(Pressure|Unavailable|Unreachable)$/;
 
 /** @param {Health} health */
 export const needsAttention = ({ tone }) => tone === 'bad' || tone === 'warn';
@@ -197,18 +194,13 @@ function judgeWorkload(branch) {
   return desired === 0 ? { tone: 'idle', text: 'Scaled to 0' } : { tone: 'ok', text: 'Healthy' };
 }
 
-/** Returns the conditions of a node that tell of a fault. @param {{status?: {conditions?: Condition[]}}} node */
-export function listNodeFaults(node) {
-  return (node.status?.conditions ?? []).filter(({ type, status }) => GOOD_CONDITION.test(type) !== (status === 'True'));
-}
-
 /** @param {{status?: {conditions?: Condition[]}}} node @returns {Health} */
 export function judgeNode(node) {
-  const faults = listNodeFaults(node);
+  const faults = (node.status?.conditions ?? []).filter(({ type, status }) =>
+    type === 'Ready' ? status !== 'True' : status === 'True' && NODE_FAULT.test(type),
+  );
+
   const message = joinReasons(...faults.map(({ message, reason }) => message ?? reason));
   if (!findCondition(node, 'Ready')) return { tone: 'bad', text: 'Not ready', message };
-  if (faults.length === 0) return { tone: 'ok', text: 'Ready' };
-
-  const [{ type, status }] = faults;
-  return { tone: 'warn', text: status === 'True' ? type : `${type}: ${status}`, message };
+  return faults.length > 0 ? { tone: 'warn', text: faults[0].type, message } : { tone: 'ok', text: 'Ready' };
 }

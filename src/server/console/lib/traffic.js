@@ -147,6 +147,7 @@ export function judgeIngress(ingress, index) {
   if (listAddresses(ingress).length === 0) {
     return { tone: 'warn', text: 'No address', message: 'No ingress controller has published an address for it.' };
   }
-  const isChecked = index.classes && (index.secrets || secrets.length === 0) && ofRoutes.every((it) => it.tone === 'ok');
+  const isChecked =
+    index.classes && (index.secrets || secrets.length === 0) && ofRoutes.every((it) => it.tone === 'ok');
   return isChecked ? { tone: 'ok', text: 'Ready' } : { tone: 'idle', text: 'Partly checked' };
 }

@@ -60,7 +60,8 @@ export function render() {
     value && button('Change schedule', () => openSchedule(value)),
     button('Back up now', openBackup, { kind: 'primary', icon: 'plus' }),
   ];
-  const subtitle = 'Each has the objects of all clusters, without the data of claims. One cluster or namespace can be restored while the others run.';
+  const subtitle =
+    'Each has the objects of all clusters, without the data of claims. One cluster or namespace can be restored while the others run.';
 
   return html`${pageHeader('Backups', subtitle, isAdmin() ? actions : nothing)}
     <div class="split">

@@ -4,7 +4,7 @@ import { request } from '../lib/client.js';
 import { can, resourcePath, useList } from '../lib/data.js';
 import { openDialog } from '../lib/dialog.js';
 import { count, plural, shell } from '../lib/format.js';
-import { findCondition, hasEnded, judgeNode, judgePod, listNodeFaults } from '../lib/health.js';
+import { findCondition, hasEnded, judgeNode, judgePod } from '../lib/health.js';
 import { NODES, PODS } from '../lib/kinds.js';
 import * as objects from '../lib/kubernetes.js';
 import { badge, button, card, emptyState, facts, loaded, meter, notice, pageHeader, stat } from '../lib/parts.js';
@@ -148,6 +148,8 @@ function drawAll(all, pods) {
 function drawTotals(rows, pods) {
   const ready = rows.filter(({ node }) => findCondition(node, 'Ready'));
   const open = ready.filter(({ node }) => !node.spec?.unschedulable).length;
+  const faulty = ready.filter(({ node }) => judgeNode(node).tone !== 'ok').length;
+  const note = faulty > 0 ? `${count(faulty)} of them with problems` : `${count(open)} open for new Pods`;
   const waiting = pods.filter((pod) => !pod.spec.nodeName && !hasEnded(pod)).length;
   const pending = html`<a href=${href('workloads', { namespace: '', q: 'pending' })}>${count(waiting)} pending</a>`;
 
@@ -159,7 +161,7 @@ function drawTotals(rows, pods) {
   });
 
   return html`<div class="stats">
-    ${stat('Nodes ready', `${count(ready.length)} of ${count(rows.length)}`, `${count(open)} open for new Pods`)}
+    ${stat('Nodes ready', `${count(ready.length)} of ${count(rows.length)}`, note)}
     ${stat('Pods on nodes', count(sum(rows.map(({ pods }) => pods.length))), waiting > 0 ? pending : 'none pending')}
     ${totals}
   </div>`;
@@ -228,7 +230,7 @@ function drawDrain({ name, node, pods }) {
 /** @param {Row} row */
 function drawNode(row) {
   const { spec, status } = row.node;
-  const problems = listNodeFaults(row.node);
+  const problems = status?.conditions?.filter(({ type, status }) => (type === 'Ready') !== (status === 'True'));
   const details = facts([
     ...usageFacts([row.metrics]),
     ['Addresses', status?.addresses?.map(({ address }) => address).join(', ') || '–'],
@@ -258,7 +260,7 @@ function drawNode(row) {
   const capacity = card('Capacity', [drawCapacity(row, namespaces), drawLegend(namespaces)]);
   const withPods = html`${drawDrain(row)}
     <div class="split">${capacity}${card('Details', details)}</div>${card('Pods', pods)}`;
-  return html`${problems.map(({ type, status, message }) => notice('warn', `${type} is ${status}. ${message ?? ''}`))}
+  return html`${problems?.map(({ type, status, message }) => notice('warn', `${type} is ${status}. ${message ?? ''}`))}
     ${seesPods() ? withPods : card('Details', details)}
     ${eventCard(NODES, row.node)}`;
 }

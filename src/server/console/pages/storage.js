@@ -66,7 +66,11 @@ export function render() {
 
   const list = useList(CLAIMS, { namespace: route.namespace });
   return [
-    pageHeader('Storage', 'The claims that hold the data of Pods', filterBox('Filter claims', 'Name, Pod, label=value')),
+    pageHeader(
+      'Storage',
+      'The claims that hold the data of Pods',
+      filterBox('Filter claims', 'Name, Pod, label=value'),
+    ),
     askForNamespace(list.error) ?? [loaded(list, drawList), relatedKinds(RELATED)],
   ];
 }

@@ -25,7 +25,9 @@ const useNamed = (kind, name) => useGet(resourcePath(kind, '', name), { everyMs:
 export function drawClaim(claim) {
   const { metadata, spec = {} } = claim;
   const reader = new Reader();
-  const judged = useClaims(reader, metadata.namespace ?? '')?.find(({ object }) => object.metadata.uid === metadata.uid);
+  const judged = useClaims(reader, metadata.namespace ?? '')?.find(
+    ({ object }) => object.metadata.uid === metadata.uid,
+  );
   const users = judged?.users.map((pod) => pod.metadata.name) ?? [];
 
   /** @param {import('../../lib/kinds.js').Kind} kind */

@@ -40,9 +40,12 @@ export function drawCluster(clusterName) {
   /** @param {Branch[]} all */
   const draw = (all) => {
     const workloads = memo('cluster', [all, place], () => checkWorkloads(all));
-    return html`${drawVerdict(place, [...checkNodes(nodes), workloads, ...others], reader)}${reader.drawGaps()}
+    const ofNodes = checkNodes(nodes);
+    const faulty = ofNodes[0]?.problems.length ?? 0;
+    return html`${drawVerdict(place, [...ofNodes, workloads, ...others], reader)}${reader.drawGaps()}
       <div class="stats">
-        ${nodes && tally('Nodes', 'ready', countReady(nodes), nodes.length, href('nodes'))}${workloads.tallies}
+        ${nodes && tally('Nodes', 'without problems', nodes.length - faulty, nodes.length, href('nodes'))}
+        ${workloads.tallies}
       </div>`;
   };
   return askForNamespace(branches.error) ?? loaded(branches, draw);

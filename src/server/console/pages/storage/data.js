@@ -49,7 +49,12 @@ export function useClaims(reader, namespace) {
 
       const volume = volumesByName.get(object.spec?.volumeName ?? '');
       const every = scheduleOf(object, findClass(object, classes));
-      return { object, health, users, backups: classes && volume && judgeBackups(every, readVolumeStatus(volume), now) };
+      return {
+        object,
+        health,
+        users,
+        backups: classes && volume && judgeBackups(every, readVolumeStatus(volume), now),
+      };
     });
   });
 }
