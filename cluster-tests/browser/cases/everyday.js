@@ -302,6 +302,7 @@ test('faults of traffic, storage and add-ons are on the Overview, and links lead
   for (const name of ['front', 'pages', 'writer', 'posts', 'writer', 'pages', 'front']) {
     await tab.find('link', name, tab.main).first().click();
     await tab.find('heading', name).waitFor();
+    await tab.settle();
   }
 
   await tab.go('backups');

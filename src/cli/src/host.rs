@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Subcommand;
 use quilt_api_types::admin_keys::AdminKeys;
 use quilt_api_types::hosts::{Host as Parts, HostNode, Hosts};
+use quilt_api_types::nodes::NodeProblem;
 use quilt_api_types::status::Status;
 use quilt_host::exit::{self, Failure, Hinted, hinted};
 use quilt_host::identity::names::host_of;
@@ -152,6 +153,13 @@ fn answers(status: &Status, id: u64) -> bool {
     status.leader == Some(id) || contact.is_some_and(|ms| ms < SILENT_MS)
 }
 
+/// Says whether a Node is ready, and which problems it has.
+fn describe_node(node: &Value) -> String {
+    let mut words = vec![if condition::is_true(node, "Ready") { "Ready" } else { "NotReady" }.to_owned()];
+    words.extend(NodeProblem::list(node).into_iter().map(|problem| problem.condition));
+    words.join(",")
+}
+
 impl Inventory {
     fn read(connection: &Connection) -> anyhow::Result<Self> {
         let status = Status::clone(&*connection.status()?);
@@ -179,12 +187,10 @@ impl Inventory {
             let silent = if answers(&self.status, id) { "" } else { ", silent" };
             format!("{id} ({}{silent})", if is_voter { "voter" } else { "learner" })
         });
-        let node =
-            host.node.as_ref().map(|own| match self.nodes.iter().find(|node| node["metadata"]["uid"] == own.uid) {
-                Some(node) if condition::get(node, "Ready").is_some_and(|ready| ready["status"] == "True") => "Ready",
-                Some(_) => "NotReady",
-                None => "registered",
-            });
+        let node = host.node.as_ref().map(|own| {
+            let stored = self.nodes.iter().find(|node| node["metadata"]["uid"] == own.uid);
+            stored.map_or_else(|| "registered".to_owned(), describe_node)
+        });
         let keys = self.keys.keys.iter().filter(|key| host.keys.contains(&key.id));
         let keys = keys.map(|key| key.name.as_str()).collect::<Vec<_>>().join(",");
 

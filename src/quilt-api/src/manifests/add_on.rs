@@ -133,8 +133,11 @@ impl AddOn {
     /// Returns the warnings in the report of a planned apply, or an error if the apply must not be committed.
     fn check_report(&self, report: &Report) -> Result<Vec<String>, Problem> {
         let Report { warnings, errors, .. } = report;
-        let describe = |Issue { message, hint, .. }: &Issue| {
-            hint.as_ref().map_or_else(|| message.clone(), |hint| format!("{message} ({hint})"))
+        let describe = |Issue { message, field_path, hint, .. }: &Issue| {
+            // Every text contains the empty path of an issue that is about the whole object.
+            let field = if message.contains(field_path) { String::new() } else { format!(", in {field_path}") };
+            let hint = hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
+            format!("{message}{field}{hint}")
         };
 
         let mut errors: Vec<String> = errors.iter().map(describe).collect();

@@ -60,8 +60,7 @@ export function render() {
     value && button('Change schedule', () => openSchedule(value)),
     button('Back up now', openBackup, { kind: 'primary', icon: 'plus' }),
   ];
-  const subtitle =
-    'Each has the objects of all clusters, without the data of claims. One cluster or namespace can be restored while the others run.';
+  const subtitle = 'Each has the objects of all clusters, but no data of claims. A part can be restored alone.';
 
   return html`${pageHeader('Backups', subtitle, isAdmin() ? actions : nothing)}
     <div class="split">

@@ -38,7 +38,7 @@ export function drawClaim(claim) {
     ['Volume', linkTo(PERSISTENT_VOLUMES, spec.volumeName)],
     ['Pods', linkList('workloads', PODS, metadata.namespace, users)],
   ]);
-  return [healthNotice(judged?.health), reader.drawGaps(), card('Details', details), drawBackups(claim)];
+  return [healthNotice(judged?.health), card('Details', details), drawBackups(claim), reader.drawGaps()];
 }
 
 /** @param {Claim} claim */

@@ -40,8 +40,8 @@ export function drawIngress(ingress) {
   ]);
   return [
     healthNotice(health),
-    reader.drawGaps(),
     card('Details', details),
     card('Routes', table({ label: 'Routes', rows, key: ({ position }) => `${position}`, columns, empty })),
+    reader.drawGaps(),
   ];
 }

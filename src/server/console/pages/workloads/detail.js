@@ -110,9 +110,10 @@ function linkFacts(branch) {
   const services = selecting.map(({ metadata }) => metadata.name);
   const claims = [...new Set(branch.pods.flatMap(listClaimNames))];
 
+  // The Services load later, so they come last and move no other link.
   return [
-    ['Services', services.length > 0 ? linkList('objects', SERVICES, namespace, services) : undefined],
     ['Claims', claims.length > 0 ? linkList('objects', CLAIMS, namespace, claims) : undefined],
+    ['Services', services.length > 0 ? linkList('objects', SERVICES, namespace, services) : undefined],
   ];
 }
 
