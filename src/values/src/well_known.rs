@@ -50,6 +50,8 @@ pub const KUBELET_CERT_SHA256: &str = "quilt.sh/kubelet-cert-sha256";
 pub const POD_AGENT: &str = "quilt.sh/pod-agent";
 /// Node: `true` if its agent connects its Pods, carries the traffic of Services and enforces network policies.
 pub const POD_NETWORK: &str = "quilt.sh/pod-network";
+/// Node: what its agent has reported about its connections to other nodes, such as its port for WireGuard, as JSON.
+pub const PEERING: &str = "quilt.sh/peering";
 
 /// Pod: the id of its placement, which is one replica of a Workload as the Quilt API shows it. A placement outlives its
 /// Pod: a Pod that replaces this one carries the same id.

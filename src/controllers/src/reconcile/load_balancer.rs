@@ -285,7 +285,12 @@ fn choose_addresses(
     let why = match (ready.count(), serving.count()) {
         (0, _) => choice.describe_lack(),
         (_, 0) => "No node has a ready endpoint, and externalTrafficPolicy is Local".to_owned(),
-        _ => "On every node, one of the ports is taken by the API, the agent, or the hostPort of a Pod".to_owned(),
+        _ => {
+            let wireguard = if view.settings.wireguard { "WireGuard, " } else { "" };
+            format!(
+                "On every node, one of the ports is taken by {wireguard}the API, the agent, or the hostPort of a Pod"
+            )
+        }
     };
     Err((NO_NODE, why))
 }
@@ -303,7 +308,7 @@ fn nodes_with_endpoints<'a>(
     Some(serving.filter_map(|pod| Some(pod.pod()?.node.as_str())).collect())
 }
 
-/// Whether an API server, the agent or the `hostPort` of a Pod already uses this port of the node.
+/// Whether an API server, the agent, WireGuard or the `hostPort` of a Pod already uses this port of the node.
 fn uses_port(view: &View<'_>, carrier: &Carrier<'_>, port: &Port, api_subsets: &[Value]) -> bool {
     let is_own = |entry: &Value| {
         typed::LoadBalancerIngress(entry).ip().parse().is_ok_and(|ip| carrier.network.addresses.contains(&ip))
@@ -313,9 +318,11 @@ fn uses_port(view: &View<'_>, carrier: &Carrier<'_>, port: &Port, api_subsets: &
             && typed::EndpointSubset(subset).addresses().iter().any(is_own)
     });
 
+    let wireguard_port = carrier.network.wireguard_port.filter(|_| view.settings.wireguard);
     let mut pods = view.cluster.on_node(carrier.node.name()).filter(|pod| pod.is_active_pod());
     serves_api
         || carrier.network.agent_port.is_some_and(|number| port.is("TCP", number))
+        || wireguard_port.is_some_and(|number| port.is("UDP", number))
         || pods.any(|pod| pod.pod().is_some_and(|pod| pod.host_ports.contains(port)))
 }
 

@@ -687,6 +687,8 @@ fn read_settings(shared: &Shared, record: &[u8]) -> Settings {
         pod_toleration_secs: Option<u64>,
         service_cidr: Option<String>,
         pod_security_floor: Option<String>,
+        #[serde(default)]
+        wireguard: bool,
     }
 
     let Shared { replica, history_window, .. } = shared;
@@ -704,6 +706,7 @@ fn read_settings(shared: &Shared, record: &[u8]) -> Settings {
         rules: Rules::at(replica.feature_level()),
         written_conditions: replica.is_active(Feature::WrittenConditions),
         k3s_conventions: replica.is_active(Feature::K3sConventions),
+        wireguard: record.wireguard,
         pod_security_floor: record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default(),
         history_window_secs: history_window.map_or(defaults.history_window_secs, |window| window.as_secs()),
         epoch: replica.status().epoch,

@@ -4,7 +4,7 @@ use quilt_objects::admission::review::Operation;
 use quilt_proto::Key;
 use quilt_values::k3s::{ENABLE_LB, LB_POOL};
 use quilt_values::status::Status;
-use quilt_values::well_known::{INTERNAL_GROUP, POD_NETWORK};
+use quilt_values::well_known::{INTERNAL_GROUP, PEERING, POD_NETWORK};
 use serde_json::{Value, json};
 
 use super::dependent_writes::{allow_and_retry, refuse};
@@ -238,6 +238,22 @@ fn a_port_stays_taken_while_the_status_of_its_holder_is_refused() {
 
     allow_and_retry(&mut world);
     assert_eq!(addresses(&mut world, &waiting), ["10.0.0.1"]);
+}
+
+#[test]
+fn the_port_of_wireguard_is_taken_only_while_the_cluster_uses_it() {
+    for (wireguard, expected) in [(false, &BOTH[..]), (true, &BOTH[1..])] {
+        let (mut world, nodes) = world_with_two_nodes();
+        world.settings.wireguard = wireguard;
+        for (node, port) in nodes.iter().zip([51_820, 51_821]) {
+            let peering = json!({"wireguard_port": port, "observed": []}).to_string();
+            world.change(node, |node| node["metadata"]["annotations"][PEERING] = json!(peering));
+        }
+
+        let vpn = balancer(&mut world, "vpn", 51_820);
+        world.change(&vpn, |service| service["spec"]["ports"][0]["protocol"] = json!("UDP"));
+        assert_eq!(addresses(&mut world, &vpn), expected);
+    }
 }
 
 fn label(world: &mut World, object: &Key, name: &str, value: &str) {

@@ -138,6 +138,8 @@ pub struct Settings {
     pub written_conditions: bool,
     /// Whether the labels of k3s choose the nodes of load balancers, and claims for its provisioner get volumes.
     pub k3s_conventions: bool,
+    /// Whether the traffic between nodes goes through WireGuard.
+    pub wireguard: bool,
     /// The Pod Security level that no namespace goes below.
     pub pod_security_floor: Level,
     /// The time for which the data of a deleted PersistentVolumeClaim is kept.
@@ -160,6 +162,7 @@ impl Default for Settings {
             rules: Rules::LATEST,
             written_conditions: true,
             k3s_conventions: true,
+            wireguard: false,
             pod_security_floor: Level::Privileged,
             history_window_secs: 3_600,
             epoch: 0,

@@ -3,11 +3,11 @@
 use std::net::Ipv4Addr;
 
 use quilt_api_types::network::Peering;
-use quilt_values::field;
+use quilt_values::{field, well_known};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub(crate) const ANNOTATION: [&str; 3] = ["metadata", "annotations", "quilt.sh/peering"];
+pub(crate) const ANNOTATION: [&str; 3] = ["metadata", "annotations", well_known::PEERING];
 
 /// The runtimes whose Pods have no addresses in the Pod network, as the beginning of `containerRuntimeVersion`.
 const RUNTIMES_WITHOUT_NETWORK: [&str; 2] = ["process://", "simulated://"];

@@ -10,7 +10,9 @@ use serde_json::value::RawValue;
 use super::table::{self, Facts};
 use super::{Meta, Raw, RawCondition, Summary, Text, share, time};
 use crate::timestamp::Timestamp;
-use crate::well_known::{POD_NETWORK, TAINT_DRAINING, TAINT_NOT_READY, TAINT_OUT_OF_SERVICE, TAINT_UNREACHABLE};
+use crate::well_known::{
+    PEERING, POD_NETWORK, TAINT_DRAINING, TAINT_NOT_READY, TAINT_OUT_OF_SERVICE, TAINT_UNREACHABLE,
+};
 
 #[derive(Clone, Debug, Default)]
 pub struct NodeFacts {
@@ -41,6 +43,8 @@ pub struct NodeNetwork {
     pub addresses: Vec<Ipv4Addr>,
     /// The port on which the agent serves logs.
     pub agent_port: Option<u16>,
+    /// The UDP port that the node uses while its cluster has WireGuard.
+    pub wireguard_port: Option<u16>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,7 +81,10 @@ impl NodeFacts {
 impl Facts for NodeFacts {
     fn parse(key: &Key, revision: Revision, bytes: &[u8]) -> Result<(Meta, Self), serde_json::Error> {
         let raw: Raw<RawSpec, RawStatus<'_>> = serde_json::from_slice(bytes)?;
-        let meta = Meta::new(key, revision, raw.metadata.unwrap_or_default());
+        let metadata = raw.metadata.unwrap_or_default();
+        let peering = metadata.annotations.as_ref().and_then(|annotations| annotations.get(PEERING));
+        let peering: RawPeering = peering.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+        let meta = Meta::new(key, revision, metadata);
         let has_network = raw.status.is_some() && meta.annotation(POD_NETWORK) == Some("true");
 
         let spec = raw.spec.unwrap_or_default();
@@ -107,7 +114,7 @@ impl Facts for NodeFacts {
             taints,
             draining,
             out_of_service,
-            network: has_network.then(|| Box::new(status.network())),
+            network: has_network.then(|| Box::new(status.network(&peering))),
             soft_taints: soft_taints.into(),
             allocatable: status.allocatable.or(status.capacity).map(|amounts| amounts.get().into()),
         };
@@ -117,6 +124,11 @@ impl Facts for NodeFacts {
     fn share(&mut self, other: &Self) {
         share(&mut self.allocatable, &other.allocatable);
     }
+}
+
+#[derive(Default, Deserialize)]
+struct RawPeering {
+    wireguard_port: Option<u16>,
 }
 
 #[derive(Default, Deserialize)]
@@ -175,7 +187,7 @@ struct RawEndpoint {
 }
 
 impl RawStatus<'_> {
-    fn network(&self) -> NodeNetwork {
+    fn network(&self, peering: &RawPeering) -> NodeNetwork {
         let listed = || self.addresses.iter().flatten().flatten();
         let addresses = ["ExternalIP", "InternalIP"]
             .into_iter()
@@ -184,6 +196,6 @@ impl RawStatus<'_> {
 
         let port = self.daemon_endpoints.as_ref().and_then(|endpoints| endpoints.kubelet_endpoint.as_ref()?.port);
         let agent_port = port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0);
-        NodeNetwork { addresses: addresses.collect(), agent_port }
+        NodeNetwork { addresses: addresses.collect(), agent_port, wireguard_port: peering.wireguard_port }
     }
 }
