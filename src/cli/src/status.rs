@@ -43,7 +43,7 @@ const NAMED_NODES_MAX: usize = 3;
     after_help = "Examples:\n  quiltd status --ca ca.crt --token-file admin.key\n  quiltd status -o json --ca ca.crt --token-file admin.key\n  quiltd status -o jsonpath={.leader} --ca ca.crt --token-file admin.key\n  quiltd status --wait=5m --ca ca.crt --token-file admin.key"
 )]
 pub(crate) struct Status {
-    /// Also count objects of kinds that are stored but have no effect, such as FlowSchemas
+    /// Also count the objects that are stored but have no effect, and list what begins to act when an upgrade is finalized
     #[arg(long)]
     inactive: bool,
     /// Wait until there is a leader, all voters answer it and have caught up, the feature level (the version of the

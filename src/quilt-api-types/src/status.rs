@@ -199,7 +199,7 @@ pub struct AnsweredBy {
     pub ready: bool,
 }
 
-/// Objects that are stored, but have no effect because quiltd does not act on their kind.
+/// Objects that are stored but have no effect, and the features that are not active yet.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Inactive {
@@ -207,6 +207,17 @@ pub struct Inactive {
     pub kinds: Vec<InactiveKind>,
     /// False if the count has stopped at a limit.
     pub complete: bool,
+    /// The features of this release that wait for the feature level to rise.
+    pub features: Vec<InactiveFeature>,
+}
+
+/// A feature that begins to act when an upgrade is finalized.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct InactiveFeature {
+    /// What changes then, as text for people.
+    pub effect: String,
+    pub active_from_level: u32,
 }
 
 /// The objects of one kind in all clusters, without the built-in objects that every cluster has.
@@ -226,7 +237,7 @@ impl Inactive {
     /// Returns the lines that `quiltd status --inactive` prints.
     #[must_use]
     pub fn describe(&self) -> Vec<String> {
-        let Self { kinds, complete } = self;
+        let Self { kinds, complete, features } = self;
         let mut lines = Vec::new();
 
         if kinds.is_empty() {
@@ -244,6 +255,10 @@ impl Inactive {
 
         if !complete {
             lines.push("stored without effect: there may be more, the count has stopped at its limit".to_owned());
+        }
+
+        for InactiveFeature { effect, active_from_level } in features {
+            lines.push(format!("from feature level {active_from_level} on: {effect}"));
         }
 
         lines

@@ -1,7 +1,8 @@
 //! Counts objects that are stored but have no effect, because this control plane does not implement their kind or a
-//! part of them. Users may expect an effect, and after an upgrade of quiltd the objects may suddenly have one.
+//! part of them. Users may expect an effect, and after an upgrade of quiltd the objects may suddenly have one. Also
+//! lists the features that such an upgrade activates.
 
-use quilt_api_types::status::{Inactive, InactiveKind};
+use quilt_api_types::status::{Inactive, InactiveFeature, InactiveKind};
 use quilt_kube_api::store;
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::system_objects::is_cluster_object;
@@ -109,7 +110,41 @@ fn count_at_level(view: &View, level: u32) -> Result<Inactive, ReadError> {
         part: part.describe(),
         active_from_level: feature.map(Feature::level),
     });
-    Ok(Inactive { kinds: kinds.collect(), complete })
+    Ok(Inactive { kinds: kinds.collect(), complete, features: list_waiting_features(level) })
+}
+
+fn list_waiting_features(level: u32) -> Vec<InactiveFeature> {
+    let waiting = Feature::ALL.into_iter().filter(|feature| !feature.is_active_at(level));
+    let describe =
+        |feature| InactiveFeature { effect: describe_effect(feature).to_owned(), active_from_level: feature.level() };
+    waiting.map(describe).collect()
+}
+
+/// Says what an operator will notice when a feature becomes active.
+fn describe_effect(feature: Feature) -> &'static str {
+    match feature {
+        Feature::LevelInData => "the data names its feature level",
+        Feature::SharedNames => "backups have the names of the API",
+        Feature::EncryptedBackups => "downloaded backups can be encrypted",
+        Feature::Authors => "the history names the user of each change",
+        Feature::StrictRules => "objects are validated more strictly",
+        Feature::Commands => "the history names the command of each change",
+        Feature::VolumeBackups => "volumes can be backed up, restored and cloned",
+        Feature::ServiceRanges => "a cluster can have its own range for Services",
+        Feature::AddOns => "replicas apply their add-ons",
+        Feature::ForgottenClusters => "deleted clusters are forgotten",
+        Feature::FinishedPods => "finished Pods beyond a limit are deleted",
+        Feature::BackupBudgets => "backups of volumes have a budget, and are deleted with their tenant",
+        Feature::RevocableJoinTokens => "a join token ends with the key that has created it",
+        Feature::WrittenConditions => "the Pods of a lost node are marked as not ready",
+        Feature::WireGuard => "a cluster can switch WireGuard on, and nodes report the peers that they cannot reach",
+        Feature::K3sConventions => {
+            "the labels of k3s choose the nodes of load balancers, and claims for rancher.io/local-path get volumes"
+        }
+        Feature::ManifestStates => {
+            "the subdirectories of --addon-dir are applied too, and quiltd addon list has the files of all replicas"
+        }
+    }
 }
 
 /// Visits records until `visit` returns false. Returns whether it has visited all.
@@ -187,7 +222,7 @@ mod tests {
         let flows =
             json!({"kind": "FlowSchema", "group": FLOWS, "objects": 601, "part": null, "active_from_level": null});
         let levels = json!({"kind": "PriorityLevelConfiguration", "group": FLOWS, "objects": 1, "part": null, "active_from_level": null});
-        assert_eq!(json!(inactive), json!({"kinds": [flows, levels], "complete": true}));
+        assert_eq!(json!(inactive), json!({"kinds": [flows, levels], "complete": true, "features": []}));
         assert_eq!(
             inactive.describe()[1],
             "stored without effect: 1 PriorityLevelConfiguration, not supported by this release"
@@ -196,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_k3s_acts_on_is_counted_until_the_upgrade() {
+    async fn what_waits_for_an_upgrade_is_listed_until_then() {
         let replica = Replica::memory(ReplicaId(1)).await;
         let put = |cluster: &str, group: &str, resource: &str, name: &str, object: Value| {
             Op::put(&Key::new(cluster, group, resource, "", name).expect("valid"), object.to_string())
@@ -215,8 +250,15 @@ mod tests {
             "stored without effect: the label svccontroller.k3s.cattle.io/enablelb of 1 Node, active from feature level 4",
             "stored without effect: the provisioner rancher.io/local-path of 1 StorageClass, active from feature level 4",
         ];
-        assert_eq!(count_at_level(&view, 3).expect("counted").describe(), expected);
-        assert!(count(&replica, &view).expect("counted").kinds.is_empty());
+        let lines = count_at_level(&view, 3).expect("counted").describe();
+        let (objects, features) = lines.split_at(expected.len());
+        assert_eq!(objects, expected);
+        assert!(features.iter().all(|line| line.starts_with("from feature level 4 on: ")), "{features:?}");
+        for word in ["WireGuard", "k3s", "--addon-dir"] {
+            assert!(features.iter().any(|line| line.contains(word)), "{word}: {features:?}");
+        }
+
+        assert_eq!(count(&replica, &view).expect("counted").describe(), ["stored without effect: none"]);
         replica.shutdown().await;
     }
 }
