@@ -28,6 +28,14 @@ fn an_unknown_flag_is_a_usage_error_on_stderr() {
 }
 
 #[test]
+fn a_flag_of_k3s_gets_its_replacement_and_no_similar_flag() {
+    let output = quiltd(&["setup", "host", "--dry-run", "--server", "https://cp-1:6443"]);
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert!(message.contains("--join-file") && !message.contains("--service-cidr"), "{message}");
+}
+
+#[test]
 fn flags_for_containers_need_their_runtime() {
     let agent = "agent --server https://cp-1 --cluster default --ca ca.crt --data-dir /dev/null/agent";
     let flags = "--cri-socket=s --registries-file=f --bridge-name=quilt0 --dns-port=1053 --egress-limit-mbit=0 \

@@ -120,6 +120,7 @@ fn a_flag_of_k3s_names_its_replacement() {
         ("quiltd setup host --node-name a --cluster-init", "leave it out"),
         ("quiltd setup agent -t secret", "quiltd setup token"),
         ("quiltd server --etcd-s3-bucket=a", "quiltd backup schedule --to"),
+        ("quiltd setup host --flannel-backend=wireguard-native", "--wireguard on"),
         ("quiltd server --node-label a=b", "a setting of the node"),
         ("quiltd agent --private-registry a.yaml", "--registries-file"),
     ] {

@@ -29,6 +29,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("login", "Connect quiltd and kubectl on this machine to a control plane"),
             ("status", "Show the health of the control plane"),
             ("ui", "Open the web console in a browser"),
+            ("migrate", "Move from k3s: list what will break, and move namespaces"),
             ("dev", "Try quiltd on this machine, without installing anything"),
         ],
     ),
@@ -56,10 +57,11 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
     (
         "Look after hosts",
         &[
+            ("host", "List the hosts, and remove a lost one with its replica, node and keys"),
             ("node", "List, drain and delete nodes"),
             ("operator", "Manage replicas, upgrades, certificates and admin keys"),
             ("config", "Show and check the configuration of this host"),
-            ("uninstall", "Remove quiltd from this host"),
+            ("uninstall", "Take this host out of its cluster, and remove quiltd from it"),
         ],
     ),
     (
@@ -67,7 +69,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         &[
             ("kubeconfig", "Print a kubeconfig for a cluster or a user"),
             ("tenant", "Manage tenants, their keys and their budgets"),
-            ("cluster", "Manage the clusters of a tenant"),
+            ("cluster", "Manage clusters, and their settings such as WireGuard"),
         ],
     ),
     (

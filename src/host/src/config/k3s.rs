@@ -11,8 +11,8 @@ const FLAGS: &[(&str, &str)] = &[
     ("cluster-init", "leave it out: every cluster can grow, by quiltd setup token host"),
     (
         "server s token t token-file",
-        "a token has the addresses too: make one with quiltd setup token host (or server, or agent), and pass it to \
-         quiltd setup with --join-file",
+        "the first host needs none; for another, pass the output of quiltd setup token host (or server, or agent) to \
+         --join-file of quiltd setup. It has the addresses too",
     ),
     ("agent-token agent-token-file", "make a token for nodes with quiltd setup token agent"),
     ("lb-server-port", "leave it out: an agent learns the addresses of all replicas, and fails over by itself"),
@@ -86,16 +86,17 @@ const FLAGS: &[(&str, &str)] = &[
     ("service-node-port-range", "there is no replacement: node ports are always from 30000 to 32767"),
     ("cluster-dns", "there is no replacement: each node answers the queries of its Pods"),
     ("cluster-domain", "there is no replacement: the domain is always cluster.local"),
-    ("egress-selector-mode", "leave it out: replicas reach nodes and Pods through the agents"),
+    ("egress-selector-mode", "leave it out: replicas reach nodes and Pods through a tunnel that each agent opens"),
     (
         "flannel-backend",
-        "the Pod network is built in, and no CNI plugin can replace it. It routes directly or by VXLAN: see --force-vxlan",
+        "the Pod network is built in, and no CNI plugin can replace it. It routes directly or by VXLAN; for WireGuard, \
+         run quiltd cluster set default --wireguard on",
     ),
     ("flannel-iface", "give the address of that interface to --node-ip"),
     ("flannel-external-ip", "give each node its public address with --node-external-ip"),
     ("flannel-ipv6-masq", "there is no replacement: the Pod network has no IPv6"),
     ("flannel-*", "there is no replacement: the Pod network is built in; see --mtu and --force-vxlan"),
-    ("vpn-auth*", "connect the host to the VPN yourself, and give its address there to --node-ip"),
+    ("vpn-auth*", "run quiltd cluster set default --wireguard on, or give the address in your own VPN to --node-ip"),
     ("node-internal-dns node-external-dns", "there is no replacement: see --node-ip and --node-external-ip"),
     // The node.
     ("with-node-id", "give each host a name of its own with --node-name"),

@@ -14,7 +14,7 @@ const LIKE_LOCAL: &str = "a directory of the built-in provisioner acts as a volu
 const HONOURED: [(&str, &str); 3] = [("nodes", ENABLE_LB), ("nodes", LB_POOL), ("services", LB_POOL)];
 
 /// The beginnings of the names of labels and annotations without effect, each with advice. The first match counts.
-const IGNORED_NAMES: [(&str, &str); 10] = [
+const IGNORED_NAMES: [(&str, &str); 9] = [
     (ENABLE_LB, "it acts only as a label of a Node"),
     (LB_POOL, "it acts only as a label of a Service or a Node"),
     (
@@ -23,10 +23,9 @@ const IGNORED_NAMES: [(&str, &str); 10] = [
          svccontroller.k3s.cattle.io/enablelb",
     ),
     ("svccontroller.k3s.cattle.io/", "nodes serve load balancers themselves, without Pods"),
-    ("etcd.k3s.cattle.io/remove", "to remove a replica, see: quiltd operator raft remove --help"),
+    ("etcd.k3s.cattle.io/remove", "run quiltd uninstall on that host, or quiltd host remove if it is lost"),
     ("etcd.k3s.cattle.io/", "quiltd has no etcd"),
     ("p2p.k3s.cattle.io/", "nodes do not share images; name a mirror in --registries-file"),
-    ("node.k3s.cattle.io/", "agents take their settings from their flags"),
     ("k3s.io/", "agents take their settings from their flags, such as --node-ip and --node-external-ip"),
     (
         "flannel.alpha.coreos.com/public-ip-overwrite",
@@ -177,7 +176,7 @@ mod tests {
             ("/services/a", annotated(LB_POOL, "inside"), "only as a label of a Service"),
             ("/services/a", annotated("svccontroller.k3s.cattle.io/tolerations", "[]"), "taints keep no node"),
             ("/services/a", annotated("svccontroller.k3s.cattle.io/priorityclassname", "a"), "without Pods"),
-            ("/nodes/a", annotated("etcd.k3s.cattle.io/remove", "true"), "raft remove"),
+            ("/nodes/a", annotated("etcd.k3s.cattle.io/remove", "true"), "quiltd host remove"),
             ("/nodes/a", two_names, "the annotation k3s.io/hostname has no effect"),
             ("helm.cattle.io/helmcharts/a", json!({}), "helm upgrade --install"),
             ("k3s.cattle.io/addons/a", json!({}), "--addon-dir"),
