@@ -67,13 +67,17 @@ const STEPS: [(&str, &str); 9] = [
         expect 503 health 10.0.0.1; expect 200 health 10.0.0.2"#,
     ),
     (
-        "a load balancer answers only on the nodes of its pool",
+        "a load balancer answers only on the nodes of its pool, and another pool has the same port",
         r#"kubectl expose pod one --name pooled --type LoadBalancer --port 8090 --target-port 80
         expect one outside 10.0.0.1:8090
         kubectl label service pooled svccontroller.k3s.cattle.io/lbpool=inside
         kubectl label node host-2 svccontroller.k3s.cattle.io/{enablelb=true,lbpool=inside}
         kubectl label node host-1 svccontroller.k3s.cattle.io/enablelb=true
-        expect refused outside 10.0.0.1:8090; expect one outside 10.0.0.2:8090"#,
+        expect refused outside 10.0.0.1:8090; expect one outside 10.0.0.2:8090
+        kubectl label node host-1 svccontroller.k3s.cattle.io/lbpool=outside
+        kubectl expose pod two --name other --type LoadBalancer --port 8090 --target-port 80 \
+            --labels svccontroller.k3s.cattle.io/lbpool=outside
+        expect two outside 10.0.0.1:8090; expect one outside 10.0.0.2:8090"#,
     ),
     ("a host port leads to its Pod", "expect one outside 10.0.0.1:8088; expect refused outside 10.0.0.2:8088"),
     (

@@ -294,7 +294,8 @@ impl Registries {
         Ok(())
     }
 
-    /// Applies the first rule that matches `path`, the name of an image without its registry and its tag.
+    /// Rewrites `path`, the name of an image without its registry and its tag. Of the patterns that match, the one that
+    /// sorts first counts.
     pub(crate) fn rewrite(&self, registry: &str, path: &str) -> Option<Rewritten> {
         let rewrite = self.rewrites.get(if self.mirrors.contains_key(registry) { registry } else { ANY })?;
         let (pattern, replacement) = rewrite.rules.iter().find(|(pattern, _)| pattern.is_match(path))?;
@@ -451,7 +452,7 @@ configs:
 mirrors:
   docker.io:
     endpoint: ["http://a.example.com", "https://registry-1.docker.io", "https://b.example.com/v2/hub"]
-    rewrite: {"^team/(.*)": "copies/team-$1"}
+    rewrite: {"app$": "other", "^team/(.*)": "copies/team-$1"}
   "*": {endpoint: ["c.example.com"], rewrite: {"^(.+)$": "all/${1}"}}
   quay.io: {endpoint: ["c.example.com"]}
 "#;
