@@ -97,7 +97,7 @@ enum Command {
     Login(login::Login),
     Config(config::Config),
     Init(init::Init),
-    Server(server::Server),
+    Server(Box<server::Server>),
     Agent(agent::Agent),
     Image(image::Image),
     Proxy(proxy::Proxy),
@@ -280,7 +280,7 @@ mod tests {
     }
 
     /// The examples in a command's help, each on one line and without its comment.
-    pub(super) fn examples(command: &clap::Command) -> Vec<String> {
+    fn examples(command: &clap::Command) -> Vec<String> {
         let help = command.get_after_help().map(ToString::to_string).unwrap_or_default().replace(" \\\n   ", "");
         let lines = help.lines().filter_map(|line| line.strip_prefix("  "));
         lines.map(|line| line.split(" # ").next().unwrap_or_default().trim_end().to_owned()).collect()

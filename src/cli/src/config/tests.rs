@@ -149,11 +149,14 @@ fn every_key_of_k3s_is_known_or_gets_advice() {
 fn the_replacements_exist() {
     let mut commands = Vec::new();
     let mut flags = vec!["--help".to_owned(), "--install".to_owned()];
-    crate::tests::each(&Cli::command(), "quiltd", &mut |words, command| {
-        commands.push((words.to_owned(), command.is_subcommand_required_set()));
+    let program = Cli::command();
+    let mut waiting = vec![("quiltd".to_owned(), &program)];
+    while let Some((words, command)) = waiting.pop() {
+        waiting.extend(command.get_subcommands().map(|inner| (format!("{words} {}", inner.get_name()), inner)));
+        commands.push((words, command.is_subcommand_required_set()));
         let names = command.get_arguments().filter_map(clap::Arg::get_long_and_visible_aliases).flatten();
         flags.extend(names.map(|name| format!("--{name}")));
-    });
+    }
 
     for advice in FLAGS_OF_K3S.split(' ').map(|key| quilt_host::config::k3s::find_advice(key).expect(key)) {
         let words = advice.split([' ', ',', ':', ';', '.']);

@@ -38,8 +38,9 @@ fn the_examples_stand_on_the_first_pages() {
     // The script installs the program, and passes its arguments to `quiltd setup`.
     let pages = pages.replace("sh dist/install.sh", "quiltd setup");
 
-    for example in crate::tests::examples(&Cli::command()) {
-        assert!(pages.contains(&example), "no first page has `{example}`");
+    for line in AFTER_HELP.lines().filter(|line| line.starts_with("  ")) {
+        let example = line.split('#').next().unwrap_or_default().trim();
+        assert!(pages.contains(example), "no first page has `{example}`");
     }
 }
 
