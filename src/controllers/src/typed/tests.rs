@@ -27,9 +27,15 @@ fn list_views() -> impl Iterator<Item = &'static DeclaredView> {
 
 /// Literal paths into documents that are not objects of a kind: the file, and the first keys.
 const OTHER_DOCUMENTS: &[(&str, &[&str])] = &[
+    // These read the custom resources of k3s and Traefik.
+    ("cli/src/migrate/checks/cluster.rs", &["spec"]),
+    ("cli/src/migrate/checks/mod.rs", &["spec"]),
+    ("cli/src/migrate/checks/network.rs", &["spec"]),
+    ("cli/src/migrate/inventory.rs", &["is"]),
     ("controllers/src/reconcile/revision.rs", &["$patch"]),
     ("kube-api/src/access/authn/oidc/keys.rs", &["issuer", "jwks_uri", "keys"]),
     ("kube-api/src/control_plane/authorities.rs", &["sealed_key"]),
+    ("kube-api/src/control_plane/hosts.rs", &["node"]),
     ("kube-api/src/leader/joining/subnets.rs", &["node"]),
     ("objects/src/admission/dynamic/webhook.rs", &["oldObject", "patch"]),
     ("objects/src/apply/patch/json.rs", &["op"]),
