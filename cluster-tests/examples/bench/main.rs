@@ -11,6 +11,7 @@ mod node;
 mod quilt;
 mod schedule;
 mod store;
+mod tunnel;
 mod upstream;
 
 use anyhow::Result;
@@ -30,6 +31,7 @@ enum Benchmark {
     Quilt(quilt::Arguments),
     Schedule(schedule::Arguments),
     Node(node::Arguments),
+    Tunnel(tunnel::Arguments),
     Neighbours(neighbours::Arguments),
     Churn(churn::Arguments),
     #[command(flatten)]
@@ -45,6 +47,7 @@ async fn main() -> Result<()> {
         Benchmark::Quilt(arguments) => quilt::run(arguments).await,
         Benchmark::Schedule(arguments) => schedule::run(arguments).await,
         Benchmark::Node(arguments) => node::run(arguments).await,
+        Benchmark::Tunnel(arguments) => tunnel::run(arguments).await,
         Benchmark::Neighbours(arguments) => neighbours::run(arguments).await,
         Benchmark::Churn(arguments) => churn::run(arguments).await,
         Benchmark::Role(role) => {

@@ -10,8 +10,8 @@
 //! the result says how many were. The load comes from a separate process ([`load`]) that also measures the servers'
 //! resource usage ([`usage`]).
 //!
-//! [`run`] is the benchmark of the store. [`api`], [`quilt`], [`schedule`], [`upstream`], [`node`] and [`churn`] are
-//! the other benchmarks.
+//! [`run`] is the benchmark of the store. [`api`], [`quilt`], [`schedule`], [`upstream`], [`node`], [`tunnel`] and
+//! [`churn`] are the other benchmarks.
 
 pub mod api;
 pub mod case;
@@ -35,6 +35,7 @@ pub mod servers;
 pub mod slices;
 pub mod soak;
 pub mod syncs;
+pub mod tunnel;
 pub mod upstream;
 pub mod usage;
 

@@ -28,6 +28,8 @@ pub(crate) enum Bench {
     Schedule(Args),
     /// An agent with real containers, compared with kubelet, kube-proxy and CoreDNS.
     Node(Args),
+    /// The tunnel of an agent, compared with a node that is dialled.
+    Tunnel(Args),
     /// A quiet tenant alone, and beside four tenants that send slow, huge and frequent requests to every route.
     Neighbours(Args),
     /// Two hours of creating and deleting objects on three replicas, whose memory, file descriptors, disk and idle CPU
@@ -45,6 +47,7 @@ impl Bench {
             Self::Quilt(args) => ("quilt", args),
             Self::Schedule(args) => ("schedule", args),
             Self::Node(args) => ("node", args),
+            Self::Tunnel(args) => ("tunnel", args),
             Self::Neighbours(args) => ("neighbours", args),
             Self::Churn(args) => ("churn", args),
         }
@@ -75,7 +78,7 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
     let program = dir.join("examples/bench");
     let mut benchmark = Command::new(&program);
     benchmark.env("QUILTD_BIN", dir.join("quiltd")).args([subcommand, "--built", &profile()]);
-    if matches!(bench, Bench::Node(_)) {
+    if matches!(bench, Bench::Node(_) | Bench::Tunnel(_)) {
         benchmark.env(nodes::VARIABLE, nodes::ensure()?);
     }
 

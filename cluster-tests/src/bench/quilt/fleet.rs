@@ -1,5 +1,5 @@
 //! [`Fleet`]: simulated nodes for benchmarks. Each has a connection of its own and sends the requests that
-//! `quiltd agent` sends, but it runs nothing and has no network of Pods.
+//! `quiltd agent` sends, but it runs nothing, has no network of Pods, and opens its tunnel only on request.
 //!
 //! A *placement* is the name for a Pod in quiltd's own REST API, which the agent uses: one replica of a workload on a
 //! node.
@@ -44,7 +44,16 @@ const AT_ONCE: usize = 256;
 /// The number of concurrent registrations, on all replicas together.
 const JOINING: usize = 96;
 
+const TUNNEL_HEADERS: [(&str, &str); 5] = [
+    ("connection", "Upgrade"),
+    ("upgrade", "websocket"),
+    ("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA=="),
+    ("sec-websocket-version", "13"),
+    ("sec-websocket-protocol", "v1.tunnel.quilt.sh"),
+];
+
 /// How nodes reach the replicas.
+#[derive(Clone)]
 struct Network {
     servers: Arc<[String]>,
     tls: rustls::ClientConfig,
@@ -284,6 +293,18 @@ impl Fleet {
             beats: AtomicU64::new(number as u64),
             pods: Mutex::default(),
         })
+    }
+
+    /// Opens the tunnel of a node, and sends nothing in it. The replica closes it after a minute.
+    pub async fn open_tunnel(&self, node: &Node) -> Result<reqwest::Upgraded> {
+        let mut network = self.network.clone();
+        network.tls.alpn_protocols.clear();
+        let server = &node.servers[node.server.load(Ordering::Relaxed) % node.servers.len()];
+
+        let request = network.client()?.get(format!("{server}{}tunnel", node.path));
+        let request = TUNNEL_HEADERS.into_iter().fold(request, |request, (name, value)| request.header(name, value));
+        let response = request.header("x-quilt-node-token", &node.token).send().await?;
+        Ok(response.error_for_status()?.upgrade().await?)
     }
 
     /// Starts periodic heartbeats at this interval for all nodes that do not send any yet, spread evenly. Returns once
