@@ -42,8 +42,9 @@ const BACKENDS: &str = r#"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curv
 user root;
 events {}
 http {
+    access_log off;
     default_type application/json;
-    map $request_body $uid { '~"uid":"([^"]+)"' $1; }
+    map $request_body $uid { '~"uid":"([^"]+)","(kind|userInfo)"' $1; }
     server {
         listen 443 ssl;
         ssl_certificate /backend/tls.crt;
@@ -151,23 +152,20 @@ const NO_WEBSOCKETS: &str = r#"restart() {
     while acme get node host-6 -o json | grep TunnelUnavailable; do sleep 0.2; done
     acme logs backend"#;
 
-/// Copies a file in both directions over a line of 4 Mbit/s, which takes 16 s each. Meanwhile a heartbeat is due every
-/// second, and a node that has sent none for 5 s is lost.
-const SLOW_COPY: &str = r#"ssh -n 10.0.0.6 'echo "heartbeat: 1s" > /etc/quiltd/agent.d/heartbeat.yaml
-        systemctl restart quiltd-agent'
-    until acme exec backend -- true; do sleep 0.2; done
-    ssh -n 10.0.0.7 'echo "heartbeat: 1s" > /etc/quiltd/agent.d/heartbeat.yaml; systemctl restart quiltd-agent'
-    quiltd cluster set acme --node-timeout 5s
-    for link in wan lan; do site run shop tc qdisc add dev $link root tbf rate 4mbit burst 16kb latency 200ms; done
-    acme wait --for=condition=Ready node/host-6
-    since() { acme get node host-6 -o 'jsonpath={.status.conditions[?(@.type=="Ready")].lastTransitionTime}'; }
-    before=$(since)
-
-    head -c 8000000 /dev/urandom > large
+/// Copies a file in both directions over a line of 4 Mbit/s, which takes 24 s each. The agent sends a heartbeat 10 s after
+/// the answer to the last one, and nginx logs each with its second.
+const SLOW_COPY: &str = r#"for link in wan lan; do
+        site run shop tc qdisc add dev $link root tbf rate 4mbit burst 16kb latency 200ms
+    done
+    head -c 12000000 /dev/urandom > large
+    ssh -n 10.0.0.5 ': > /var/log/nginx-access.log'
     acme cp large backend:/tmp/large
     acme cp backend:/tmp/large copy
     cmp large copy
-    [ "$(since)" = "$before" ]"#;
+
+    ssh -n 10.0.0.5 cat /var/log/nginx-access.log | grep '^10.0.0.101 .*/heartbeat' | tee heartbeats
+    jq -Rse '[splits("\n") | capture("\\[(?<at>\\S+) .* 200 ").at | strptime("%d/%b/%Y:%T") | mktime]
+        | length >= 4 and ([.[1:], .[:-1]] | transpose | all(.[0] - .[1] <= 11))' heartbeats"#;
 
 /// Follows the page, and then runs each script with what it shows.
 async fn follow_page_and_check(checks: &[(&str, &str)]) -> Result<()> {

@@ -20,9 +20,8 @@ use crate::control_plane::client::{ControlPlane, RetryBackoff};
 use crate::control_plane::replicas::{PROBE_TIMEOUT, Replica, root_cause};
 use crate::control_plane::session::Session;
 
-/// How many rounds of attempts must fail in a row before the node reports a problem. With their pauses they take longer
-/// than an election.
-const ROUNDS_BEFORE_PROBLEM: u32 = 6;
+/// How long attempts must have failed before the node reports a problem. It is far longer than an election.
+const PROBLEM_DELAY: Duration = Duration::from_secs(10);
 /// A tunnel that ends sooner counts as a failed attempt. So a proxy that cuts each tunnel causes no busy loop.
 const LIFETIME_MIN: Duration = Duration::from_secs(1);
 /// The pause after a round in which every replica lacked tunnels.
@@ -62,7 +61,7 @@ impl TunnelKeeper {
         let mut in_use = self.control.replicas.watch_in_use();
         let mut tunnels = JoinSet::new();
         let mut backoff = RetryBackoff::default();
-        let mut failed_rounds = 0;
+        let mut failing_since = None;
 
         loop {
             while tunnels.try_join_next().is_some() {}
@@ -78,7 +77,7 @@ impl TunnelKeeper {
                     match self.keep(&replica, connection, accept.clone(), &mut tunnels, &mut in_use).await {
                         Ok(()) => {
                             backoff.reset();
-                            failed_rounds = 0;
+                            failing_since = None;
                             continue;
                         }
                         Err(error) => vec![(replica, error)],
@@ -93,8 +92,7 @@ impl TunnelKeeper {
                 continue;
             }
 
-            failed_rounds += 1;
-            if failed_rounds >= ROUNDS_BEFORE_PROBLEM {
+            if failing_since.get_or_insert_with(Instant::now).elapsed() >= PROBLEM_DELAY {
                 self.report_problem(&failures);
             }
             tokio::select! {
@@ -127,7 +125,7 @@ impl TunnelKeeper {
             if self.problem.send_if_modified(|problem| problem.take().is_some()) {
                 info!(replica = %replica.url, "the tunnel is open again");
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             ended = ended => debug!(replica = %replica.url, ?ended, "the tunnel has ended"),
@@ -174,7 +172,7 @@ impl TunnelKeeper {
     /// unreachable, and say little.
     fn report_problem(&self, failures: &Failures) {
         let answered = failures.iter().find(|(_, error)| matches!(error, TunnelError::Refused { .. }));
-        let Some((replica, error)) = answered.or(failures.first()) else { return };
+        let Some((replica, error)) = answered.or_else(|| failures.first()) else { return };
         let text = format!(
             "logs, exec and webhooks work only if the replicas can dial this node, because it has no tunnel to {}: {error}",
             replica.url

@@ -242,6 +242,9 @@ impl KubeletEndpoint {
     /// Connects through the tunnel or to the node's address, whichever works first.
     async fn connect(&self, outbound: &Outbound) -> Result<Box<dyn Transport>, String> {
         let head_start = match self.tunnel {
+            TunnelState::Expected | TunnelState::Broken(_) if !self.may_dial(outbound) => {
+                return self.enter_tunnel(outbound).await;
+            }
             // A new agent opens its tunnel before the Node says so.
             _ if outbound.tunnels.ends_here(&self.id()) => TUNNEL_HEAD_START,
             TunnelState::Absent => return self.dial(outbound).await,
@@ -277,9 +280,13 @@ impl KubeletEndpoint {
         })
     }
 
+    const fn may_dial(&self, outbound: &Outbound) -> bool {
+        !self.needs_networks || !outbound.reach.node_allow.is_empty() || outbound.reach.is_on_one_host
+    }
+
     /// Connects to the address that the Node announces, if that is allowed.
     async fn dial(&self, outbound: &Outbound) -> Result<Box<dyn Transport>, String> {
-        if self.needs_networks && outbound.reach.node_allow.is_empty() && !outbound.reach.is_on_one_host {
+        if !self.may_dial(outbound) {
             return Err("the control plane connects to nodes of this cluster only in networks that its operator has \
                 allowed: start every replica with --node-allow CIDR"
                 .into());

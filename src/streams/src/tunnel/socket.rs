@@ -24,7 +24,7 @@ pub(super) const REPLICA_SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The longest message. It has room for a frame of HTTP/2.
 const MESSAGE_BYTES_MAX: usize = 32 << 10;
 /// The size of one read. It is small, because an idle tunnel keeps this buffer, and the reads come from that of TLS.
-const READ_BYTES: usize = 2 << 10;
+const READ_BYTES: usize = 512;
 
 pub(super) struct Socket<T> {
     messages: WebSocketStream<T>,

@@ -174,9 +174,9 @@ mod tests {
             let proxy = create_proxy("http://proxy:3128");
             let note = |outcome| {
                 if outcome == '+' {
-                    proxy.note_success(&url)
+                    proxy.note_success(&url);
                 } else {
-                    proxy.note_failure(&url)
+                    proxy.note_failure(&url);
                 }
                 if proxy.choose(&url).is_some() { 'p' } else { 'd' }
             };
