@@ -138,7 +138,8 @@ impl SetupToken {
                 let hint = if http::is_certificate_time_error(&error) {
                     http::CLOCK_HINT.to_owned()
                 } else {
-                    format!("check that this host can connect to {}", self.addresses.join(" or "))
+                    let way = http::find_proxy().map_or("", |_| " through HTTPS_PROXY, or add that to NO_PROXY");
+                    format!("check that this host can connect to {}{way}", self.addresses.join(" or "))
                 };
                 Err(hinted(Failure::Unavailable(why), hint))
             }

@@ -9,12 +9,13 @@ use anyhow::Context;
 use quilt_agent::roots;
 use quilt_api_types::service::ErrorBody;
 use quilt_kube_api::AcceptedLeaf;
-use reqwest::StatusCode;
+use reqwest::{NoProxy, Proxy, StatusCode};
 use rustls_pki_types::CertificateDer;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::exit::{Failure, hinted};
+use crate::machine;
 
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,9 +31,41 @@ pub enum Limit {
     Begin,
 }
 
+/// Returns the proxy that the environment names for HTTPS.
+pub fn find_proxy() -> Option<String> {
+    read_variable("HTTPS_PROXY")
+}
+
+/// Reads a variable that may also be written in lower case.
+fn read_variable(name: &str) -> Option<String> {
+    let values = [name.to_owned(), name.to_lowercase()].map(std::env::var_os);
+    values.into_iter().flatten().find(|value| !value.is_empty())?.into_string().ok()
+}
+
+/// Begins a client that uses `HTTPS_PROXY` and `NO_PROXY`, and never reaches this host through the proxy.
+fn builder() -> reqwest::ClientBuilder {
+    let builder = reqwest::Client::builder();
+    let listed = read_variable("NO_PROXY").unwrap_or_default();
+    if listed.trim() == "*" {
+        return builder.no_proxy();
+    }
+    let Some(proxy) = find_proxy().and_then(|url| Proxy::https(url).ok()) else { return builder };
+
+    let own = machine::outgoing().map(|ip| ip.to_string());
+    let direct = ["localhost,127.0.0.0/8,::1".to_owned(), listed].into_iter().chain(own);
+    let direct: Vec<_> = direct.filter(|hosts| !hosts.is_empty()).collect();
+    builder.proxy(proxy.no_proxy(NoProxy::from_string(&direct.join(","))))
+}
+
+/// Builds a client like [`client`] that uses no proxy: for this host's own replica, and for its peers.
+pub fn direct_client(ca_pem: &str, timeout: Duration) -> anyhow::Result<reqwest::Client> {
+    let builder = reqwest::Client::builder().no_proxy();
+    Ok(builder.use_preconfigured_tls(tls_config(Some(ca_pem))?).timeout(timeout).build()?)
+}
+
 /// Builds a client that trusts only `ca_pem`. Without it, the client trusts no certificate.
 pub fn client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<reqwest::Client> {
-    Ok(reqwest::Client::builder().use_preconfigured_tls(tls_config(ca_pem)?).timeout(timeout).build()?)
+    Ok(builder().use_preconfigured_tls(tls_config(ca_pem)?).timeout(timeout).build()?)
 }
 
 /// Builds a client for the replicas at the `given` URLs and for further replicas that they name. It trusts only
@@ -49,7 +82,7 @@ pub fn replicas_client(
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     }
 
-    let client = reqwest::Client::builder().use_preconfigured_tls(config).connect_timeout(timeout);
+    let client = builder().use_preconfigured_tls(config).connect_timeout(timeout);
     let client = match limit {
         Limit::Total => client.timeout(timeout),
         Limit::Idle => client.read_timeout(timeout),
@@ -61,7 +94,7 @@ pub fn replicas_client(
 /// Builds a client like [`replicas_client`] for relaying requests unchanged: over HTTP/1.1, without following
 /// redirects, and with a timeout only for connecting.
 pub fn relay_client(ca_pem: Option<&str>, given: &[String], timeout: Duration) -> anyhow::Result<reqwest::Client> {
-    let client = reqwest::Client::builder().use_preconfigured_tls(replicas_tls(ca_pem, given)?);
+    let client = builder().use_preconfigured_tls(replicas_tls(ca_pem, given)?);
     Ok(client.connect_timeout(timeout).redirect(reqwest::redirect::Policy::none()).build()?)
 }
 
@@ -81,7 +114,7 @@ fn replicas_tls(ca_pem: Option<&str>, given: &[String]) -> anyhow::Result<rustls
 /// Builds a client that does not verify certificates. The caller must verify the responses by other means.
 pub fn unverified_client(timeout: Duration) -> anyhow::Result<reqwest::Client> {
     let config = quilt_tls::tls_client_with(Arc::new(AcceptedLeaf::Any))?.with_no_client_auth();
-    Ok(reqwest::Client::builder().use_preconfigured_tls(config).timeout(timeout).build()?)
+    Ok(builder().use_preconfigured_tls(config).timeout(timeout).build()?)
 }
 
 fn tls_config(ca_pem: Option<&str>) -> anyhow::Result<rustls::ClientConfig> {

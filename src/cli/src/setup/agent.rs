@@ -16,6 +16,7 @@ use quilt_host::tls::files;
 use quilt_host::{http, machine, output};
 
 use super::draft::Draft;
+use super::proxy::ProxyVariables;
 use super::service::{Service, write_shared};
 use super::{Options, checks, packages};
 use crate::client::block_on;
@@ -39,6 +40,7 @@ pub(super) fn set_up(
     token: Option<SetupToken>,
 ) -> anyhow::Result<()> {
     let node = StoredNode::read(draft.settings.data_dir()).map_err(agent_error)?;
+    let proxy = ProxyVariables::read()?;
     let ca_file = host_path("/etc/quiltd/agent-ca.crt");
     let token_file = token_file();
     let one = |path: &Path| vec![path.display().to_string()];
@@ -107,6 +109,7 @@ pub(super) fn set_up(
         files::write_private(&token_file, secret.as_bytes())?;
     }
     draft.write()?;
+    proxy.store()?;
     service.write_unit(if agent.runtime == RuntimeKind::Cri { WITH_CONTAINERS } else { WITH_PROCESSES })?;
 
     service.enable("restart")?;

@@ -52,6 +52,10 @@ impl<T> clap::FromArgMatches for FlagsOf<T> {
     }
 }
 
+pub(super) fn drop_in_path(role: Role) -> PathBuf {
+    role.default_file().with_extension("d").join("00-setup.yaml")
+}
+
 #[derive(Clone)]
 pub(super) struct Draft {
     /// All settings, as the service will have them once the draft is written.
@@ -72,7 +76,7 @@ impl Draft {
         }
 
         let program = Cli::command();
-        let path = role.default_file().with_extension("d").join("00-setup.yaml");
+        let path = drop_in_path(role);
         let defaults = Settings::new(role, &program, &ArgMatches::default());
         let mut draft = Self { settings: defaults.read_files()?, path, own: BTreeMap::new(), stored: BTreeMap::new() };
         if draft.path.exists() {

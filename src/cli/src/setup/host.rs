@@ -27,6 +27,7 @@ use super::join::Join;
 use super::journal::{self, Journal, Stage};
 use super::keys::{self, Admission, Keys, Validity, has_ca};
 use super::leave::{self, Leave};
+use super::proxy::ProxyVariables;
 use super::server::{Arrival, Rights};
 use super::service::Service;
 use super::{Options, addresses, agent, checks, packages, server};
@@ -89,15 +90,16 @@ impl Host {
         let unfinished = match Journal::read()? {
             Some(Journal { stage: Stage::Leaving, .. }) | None => None,
             Some(_) if options.dry_run => {
-                output::line("would finish the join that an earlier command has begun");
+                output::line("would finish or take back the join that an earlier command has begun");
                 return Ok(());
             }
             Some(Journal { stage: Stage::TakingBack(before), addresses }) => {
                 output::note("taking back the join that has failed before");
-                Leave::take_back(before, addresses)?;
+                Leave::take_back(&before, &addresses)?;
                 if token.is_none() {
                     return Err(require_token());
                 }
+                roles = self.open_roles(matches)?;
                 None
             }
             Some(Journal { stage: Stage::Joining(before), addresses }) => Some((before, addresses)),
@@ -109,7 +111,7 @@ impl Host {
         let is_replica = Owner::read(roles.replica_draft.settings.data_dir(), !is_first)?.is_some();
 
         // The replica of an existing host changes its addresses only on request.
-        if !is_replica || matches.value_source("address") == Some(ValueSource::CommandLine) {
+        if !is_replica || unfinished.is_some() || matches.value_source("address") == Some(ValueSource::CommandLine) {
             addresses::follow_node_ip(&mut roles.replica_draft, &roles.node_draft)?;
         }
         let confirm = self.check_host(&mut roles, admission.as_ref(), arrival)?;
@@ -204,6 +206,7 @@ impl Host {
         draft: &mut Draft,
         stored: Option<&StoredNode>,
     ) -> anyhow::Result<RuntimeKind> {
+        ProxyVariables::read()?;
         agent::set_defaults(draft, stored)?;
         if draft.settings.value("runtime") == Some("cri") {
             draft.set_default("system-reserved", RESERVED)?;
@@ -309,6 +312,8 @@ impl Roles<'_> {
             addresses::replace_former(&mut keys.connection.address, addresses::own_url(settings)?);
         }
         self.start_node(&keys)?;
+        // A leave that was killed before its first change is given up.
+        Journal::remove()?;
 
         // A key that root has logged in with stays root's key.
         let with_login = login.map(|login| keys.connection.with_only_key(Some(login.token_file)));
@@ -345,11 +350,26 @@ fn check_pod_network(token: Option<&SetupToken>, replica: &Draft) -> anyhow::Res
     }
 }
 
-/// Fails if the replica on this host was removed from the control plane, and warns if it has no vote.
+/// Fails if the replica on this host was removed from the control plane. Warns if it has no vote, or cannot get the peer
+/// address that this command has set.
 fn check_membership(status: &Status, replica: &Draft) -> anyhow::Result<()> {
     let data_dir = replica.settings.data_dir();
     let id = Owner::read(data_dir, false)?.context("the data of the replica is gone")?.replica.0;
-    match status.members.iter().find(|member| member.id == id) {
+    let member = status.members.iter().find(|member| member.id == id);
+
+    let wanted = replica.settings.value("peer-advertise").filter(|_| replica.is_changed("peer-advertise"));
+    if let Some((member, wanted)) = member.zip(wanted)
+        && member.address != wanted
+        && status.members.len() > 1
+    {
+        output::note(&format!(
+            "warning: the other replicas go on dialling {}; to move this one to {wanted}, let the host leave with quiltd \
+             setup host --remove, and join again",
+            member.address
+        ));
+    }
+
+    match member {
         _ if status.joining.contains(&id) => {}
         Some(member) if member.voter => {}
         Some(_) => output::note(&format!(

@@ -7,6 +7,7 @@ use anyhow::Context;
 use quilt_api_types::operators::Promotion;
 use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::output;
+use quilt_host::tls::files::ReplicaFiles;
 use reqwest::Method;
 
 use super::host::Roles;
@@ -45,12 +46,11 @@ impl<'a> Join<'a> {
         let mut parts = roles.read_parts()?;
         parts.keys = known.map(|keys| keys.own).unwrap_or_default();
 
-        let had_key = !parts.keys.is_empty();
-        if admission.check(&parts)? == Validity::UsedUp && !had_key {
+        if admission.check(&parts)? == Validity::UsedUp && parts.keys.is_empty() {
             return Err(keys::refuse_used_token());
         }
 
-        let before = Before { files: journal::list_names(&data_dir), data_dir, node_id: parts.node_id, had_key };
+        let before = Before::read(data_dir, parts.node_id, &parts.keys)?;
         Ok(Self { roles, admission: Some(admission), before, addresses, keys: None })
     }
 
@@ -66,17 +66,21 @@ impl<'a> Join<'a> {
             return Err(Failure::Refused("this host has begun to join with another token or data-dir".into()))
                 .hint("repeat that command, or give that join up: quiltd setup host --remove");
         }
+
+        before.check_data_dir()?;
         Ok(Self { roles, admission, before, addresses, keys: None })
     }
 
     /// Performs all steps, and returns a connection with the host's key.
     pub(super) fn run(mut self) -> anyhow::Result<Connection> {
         let Err(error) = JOIN.into_iter().try_for_each(|step| self.perform(step)) else {
-            return Ok(self.keys()?.connection.clone());
+            // The journal's copy of the CA is gone.
+            let ca = Some(ReplicaFiles::new(&self.before.data_dir).serving_ca());
+            return Ok(Connection { ca, ..self.keys()?.connection.clone() });
         };
 
         output::note("the join has failed: taking it back");
-        match Leave::take_back(self.before, self.addresses) {
+        match Leave::take_back(&self.before, &self.addresses) {
             Ok(()) => output::note("the join is taken back; the next attempt may need a new token"),
             Err(cause) => output::note(&format!(
                 "warning: cannot take the join back yet: {}; repeat this command",

@@ -34,6 +34,7 @@ use crate::operator::raft::CHANGE_TIMEOUT;
 /// The file in a data directory that says that its replica has left the control plane.
 const LEFT_FILE: &str = "left";
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
+const ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEP_HINT: &str = "or, to stop the replica although the others go on counting it, add --keep-membership";
 
 /// The flag of the commands that remove a replica's service.
@@ -168,14 +169,16 @@ impl Leave {
         let mut urls = journal.map(|journal| journal.addresses).unwrap_or_default();
         let login = keys::find_login(&files::read(&ca)?).map(|login| login.addresses).unwrap_or_default();
         let own_urls = [addresses::own_url(&self.settings)?, addresses::local_url(&self.settings)?];
-        for url in node.values("server").iter().chain(&login).chain(&own_urls) {
+        // The replica of an unfinished leave may be removed already, so it is not asked.
+        let known = node.values("server").iter().chain(&login).chain(&own_urls);
+        for url in known.filter(|url| !is_unfinished || !own_urls.contains(url)) {
             addresses::append(&mut urls, url.clone());
         }
 
         let mut keys = match Keys::find(&urls, &ca, data_dir) {
             Ok(Some(keys)) => keys,
             Ok(None) => return Ok((None, own)),
-            Err(error) if is_unfinished || own.is_some_and(|own| !own.removed) => {
+            Err(error) if is_unfinished || own.is_some_and(|own| !own.removed) || is_any_alive(&urls, &ca) => {
                 return Err(Failure::Unavailable(format!("this host cannot leave: {}", exit::first_line(&error))))
                     .hint(format!("bring a majority of the replicas back; {KEEP_HINT}"));
             }
@@ -244,9 +247,10 @@ impl Leave {
     }
 
     /// Removes what a join has made, and keeps what the host had `before`.
-    pub(super) fn take_back(before: Before, addresses: Vec<String>) -> anyhow::Result<()> {
+    pub(super) fn take_back(before: &Before, addresses: &[String]) -> anyhow::Result<()> {
+        before.check_data_dir()?;
         let stage = Stage::TakingBack(before.clone());
-        Journal { stage: stage.clone(), addresses: addresses.clone() }.write()?;
+        Journal { stage: stage.clone(), addresses: addresses.to_vec() }.write()?;
 
         let node_settings = read_settings(Role::Agent)?;
         let mut leave = Self::new(&read_settings(Role::Server)?, &node_settings, stage);
@@ -258,7 +262,7 @@ impl Leave {
         leave.services.push(Service::open(Role::Server)?);
 
         let id = Owner::read(&before.data_dir, true).ok().flatten().map(|owner| owner.replica.0);
-        match Keys::find(&addresses, &journal::ca_file(), &before.data_dir)? {
+        match Keys::find(addresses, &journal::ca_file(), &before.data_dir)? {
             Some(Keys { connection, own }) => {
                 let record = find_record(&connection, &own, id)?;
                 leave.replica = id.or_else(|| record.as_ref()?.replica);
@@ -279,6 +283,15 @@ impl Leave {
 
     pub(super) fn run(&self) -> anyhow::Result<()> {
         LEAVE.into_iter().try_for_each(|step| self.perform(step))
+    }
+
+    /// Returns the question to ask before [`Self::run`]. `question` is about the services only.
+    pub(super) fn extend_question(&self, question: &str) -> String {
+        if self.has_parts() {
+            format!("This host leaves its control plane for good. {question}")
+        } else {
+            question.to_owned()
+        }
     }
 
     /// Whether anything is taken out of the control plane.
@@ -305,6 +318,9 @@ impl Leave {
                 if !self.keys.is_empty() || matches!(stage, Stage::TakingBack(before) if !before.had_key) {
                     quilt_durable::remove_optional(&journal::key_file())?;
                 }
+                if let Stage::TakingBack(before) = stage {
+                    before.restore_settings()?;
+                }
                 Journal::remove()
             }
             _ => Ok(()),
@@ -315,7 +331,8 @@ impl Leave {
         if let Some(connection) = &self.connection {
             parts::remove_replica(connection, id)?;
         } else {
-            self.ask_own(Method::DELETE, &format!("/api/admin/replicas/{id}"), 3 * CHANGE_TIMEOUT)?;
+            // A replica may not know yet that an operator has removed it.
+            parts::optional(self.ask_own(Method::DELETE, &format!("/api/admin/replicas/{id}"), 3 * CHANGE_TIMEOUT))?;
             output::line(&format!("removed replica {id}"));
         }
 
@@ -353,7 +370,7 @@ impl Leave {
         let data_dir = self.settings.data_dir();
         let url = addresses::local_url(&self.settings)?;
         let ca_pem = files::read(&ReplicaFiles::new(data_dir).serving_ca())?;
-        let request = http::client(Some(&ca_pem), timeout)?.request(method, format!("{url}{path}"));
+        let request = http::direct_client(&ca_pem, timeout)?.request(method, format!("{url}{path}"));
         let request = request.bearer_auth(derive_leave_secret(data_dir)?);
 
         block_on(async {
@@ -370,6 +387,15 @@ impl Leave {
 /// Returns the settings that the configuration files give a service.
 fn read_settings(role: Role) -> anyhow::Result<Settings> {
     Ok(Draft::open(role, &ArgMatches::default())?.settings)
+}
+
+/// Whether a replica runs at one of these URLs, even if it has no majority.
+fn is_any_alive(urls: &[String], ca: &Path) -> bool {
+    let ask = |url: &String| {
+        let client = http::direct_client(&files::read(ca)?, ALIVE_TIMEOUT)?;
+        block_on(async { Ok(client.get(format!("{url}/livez")).send().await?) })
+    };
+    urls.iter().any(|url| ask(url).is_ok())
 }
 
 fn add_keep_hint(text: &str) -> String {

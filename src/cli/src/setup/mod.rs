@@ -11,6 +11,7 @@ mod journal;
 mod keys;
 mod leave;
 mod packages;
+mod proxy;
 mod server;
 pub(super) mod service;
 mod steps;
@@ -78,7 +79,8 @@ enum Verb {
     /// Run an agent on this host, with containers unless --runtime says otherwise.
     ///
     /// The command checks the host, stores the given flags of quiltd agent, writes and starts the systemd unit
-    /// quiltd-agent, and waits until the node has joined. Repeating the command restarts the agent; Pods keep running.
+    /// quiltd-agent, and waits until the node has joined. The agent gets the proxy variables of this command. Repeating
+    /// the command restarts the agent; Pods keep running.
     #[command(
         after_help = "Examples:\n  quiltd setup agent --join-file -\n  quiltd setup agent --join-file agent.token --runtime process\n  quiltd setup agent --remove"
     )]
@@ -156,13 +158,16 @@ impl Setup {
         let service = Service::open(role)?;
         let draft = Draft::open(role, matches)?;
         if options.remove {
-            return remove(&[&draft], &options, || service.remove());
+            return remove(&[&draft], &options, None);
         }
 
         service.check_unit()?;
         match role {
             Role::Server => server::set_up(&service, &draft, &options, allow_vip.into()),
-            Role::Agent => agent::set_up(&service, draft, &options, options.read_token(Purpose::Agent)?),
+            Role::Agent => {
+                proxy::adopt_stored()?;
+                agent::set_up(&service, draft, &options, options.read_token(Purpose::Agent)?)
+            }
         }
     }
 }
@@ -171,13 +176,14 @@ fn remove_replica(scope: Scope, options: &Options, matches: &ArgMatches) -> anyh
     let leave = Leave::plan(scope, options.membership, matches)?;
     let replica = Draft::open(Role::Server, matches)?;
     match scope {
-        Scope::Replica => remove(&[&replica], options, || leave.run()),
-        Scope::Host => remove(&[&Draft::open(Role::Agent, matches)?, &replica], options, || leave.run()),
+        Scope::Replica => remove(&[&replica], options, Some(&leave)),
+        Scope::Host => remove(&[&Draft::open(Role::Agent, matches)?, &replica], options, Some(&leave)),
     }
 }
 
-/// Asks for confirmation, and calls `act` to remove the services of these drafts. Their data and configuration stay.
-fn remove(drafts: &[&Draft], options: &Options, act: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+/// Asks for confirmation, and removes the services of these drafts. Their data and configuration stay. Only the agent's
+/// service is removed without a `leave`.
+fn remove(drafts: &[&Draft], options: &Options, leave: Option<&Leave>) -> anyhow::Result<()> {
     let mut services = Vec::new();
     for Draft { settings, .. } in drafts {
         let name = Service::open(settings.role)?.name();
@@ -187,8 +193,9 @@ fn remove(drafts: &[&Draft], options: &Options, act: impl FnOnce() -> anyhow::Re
 
     if !options.dry_run {
         let names: Vec<_> = services.iter().map(|(name, _)| *name).collect();
-        options.confirm.ask(&format!("Stop and remove {}? The data directory stays.", names.join(" and ")))?;
-        act()?;
+        let question = format!("Stop and remove {}? The data directory stays.", names.join(" and "));
+        options.confirm.ask(&leave.map_or_else(|| question.clone(), |leave| leave.extend_question(&question)))?;
+        leave.map_or_else(|| Service::open(Role::Agent)?.remove(), Leave::run)?;
     }
 
     let verb = if options.dry_run { "would stop and remove" } else { "removed" };

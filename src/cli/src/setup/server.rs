@@ -290,7 +290,7 @@ fn unit_lines(settings: &Settings) -> String {
 
 /// Requests a health endpoint, and returns the addresses of the replicas that the response advertises.
 fn probe(paths: &ReplicaFiles, url: &str) -> anyhow::Result<BTreeMap<u64, SocketAddr>> {
-    let client = http::client(Some(&files::read(&paths.serving_ca())?), PROBE_TIMEOUT)?;
+    let client = http::direct_client(&files::read(&paths.serving_ca())?, PROBE_TIMEOUT)?;
     let response = block_on(async { Ok(client.get(url).send().await?.error_for_status()?) })?;
     Ok(quilt_agent::replicas::read_advertised(response.headers()))
 }

@@ -45,8 +45,9 @@ impl Uninstall {
         let replica = data_dir(Role::Server)?;
 
         let leave = Leave::plan(Scope::Host, self.membership, &ArgMatches::default())?;
-        self.confirm
-            .ask("Stop quiltd on this host, kill its Pods, and remove its images and its program? Its data directories stay.")?;
+        self.confirm.ask(&leave.extend_question(
+            "Stop quiltd on this host, kill its Pods, and remove its images and its program? Its data directories stay.",
+        ))?;
         leave.run()?;
         output::line("removed the services");
 

@@ -10,7 +10,7 @@ use quilt_host::machine::parse_peer_address;
 use quilt_kube_api::authn::Digest;
 use quilt_kube_api::authn::credential::bearer;
 use quilt_kube_api::control_plane::RosterError;
-use quilt_raft::Consistency;
+use quilt_raft::{Consistency, Feature, View};
 
 use super::body::{AdminBody, receive};
 use super::refusal::Refusal;
@@ -18,8 +18,6 @@ use super::{LINEARIZABLE_READ_TIMEOUT, Operator, keys};
 
 /// The longest name of a node.
 const NAME_BYTES_MAX: usize = 253;
-/// The feature level from which hosts are recorded. A replica of an earlier release would promote a host's learner.
-const FEATURE_LEVEL: u32 = 4;
 
 pub(super) async fn list(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Hosts>, Refusal> {
     let (view, _) = operator.viewer(&headers).await?;
@@ -31,7 +29,7 @@ pub(super) async fn record(
     AdminBody(parts): AdminBody<HostParts>,
 ) -> Result<Json<Success>, Refusal> {
     check_parts(&parts)?;
-    require_level(&operator)?;
+    require_feature(&operator).await?;
     operator.roster.record_host(&parts).await?;
     Ok(Json(SUCCESS))
 }
@@ -54,7 +52,7 @@ pub(super) async fn admit(
         return Ok(Json(SUCCESS));
     };
 
-    require_level(&operator)?;
+    require_feature(&operator).await?;
     keys::check_name(&name)?;
     let digest = Digest::from_hex(&sha256)
         .ok_or_else(|| Refusal::invalid("invalid key.sha256", "use 64 lower-case hexadecimal digits"))?;
@@ -64,8 +62,8 @@ pub(super) async fn admit(
 }
 
 /// Answers as a replica of an earlier release does, which lacks these routes, while such a replica may be a member.
-fn require_level(operator: &Operator) -> Result<(), Refusal> {
-    if operator.api.replica.status().feature_level.in_force >= FEATURE_LEVEL {
+async fn require_feature(operator: &Operator) -> Result<(), Refusal> {
+    if operator.api.store.has_feature(Feature::RevocableJoinTokens).await {
         return Ok(());
     }
     let hint = "finish the upgrade of all replicas; quiltd status shows their releases";
@@ -78,7 +76,16 @@ fn check_parts(HostParts { name, address, .. }: &HostParts) -> Result<(), Refusa
     Ok(())
 }
 
-pub(super) fn check_name(name: &str) -> Result<(), Refusal> {
+/// Refuses the name of a host that has no record.
+pub(super) fn check_exists(operator: &Operator, view: &View, name: &str) -> Result<(), Refusal> {
+    check_name(name)?;
+    if operator.roster.list_hosts(view)?.iter().any(|host| host.name == name) {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!("invalid host {name:?}"), "use a name that quiltd host list shows, or leave it out"))
+}
+
+fn check_name(name: &str) -> Result<(), Refusal> {
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control) {
         return Ok(());
     }

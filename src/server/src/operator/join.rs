@@ -47,12 +47,15 @@ pub(super) async fn create_token(
 ) -> Result<(StatusCode, Json<CreatedReplicaToken>), Refusal> {
     let ttl_secs = check_range("ttl_secs", ttl_secs.unwrap_or(3600), TTL_SECS)?;
     let max_uses = check_range("max_uses", max_uses.unwrap_or(1), USES)?;
-    host.as_deref().map(hosts::check_name).transpose()?;
     let ca_hash = ca_hash(&operator.api.options.serving_ca.get()).map_err(|error| {
         Refusal::conflict(format!("{error:#}"), "tls/ca.crt of this replica must contain the serving CA certificate")
     })?;
 
-    let (_, sender) = operator.viewer(&headers).await?;
+    let (view, sender) = operator.viewer(&headers).await?;
+    if let Some(host) = &host {
+        hosts::check_exists(&operator, &view, host)?;
+    }
+
     let created = operator.roster.create_token(ttl_secs, max_uses, sender.bound.as_deref(), host).await?;
     let token = ReplicaToken { secret: created.secret.plain().to_owned(), ca_hash };
     Ok((StatusCode::CREATED, Json(CreatedReplicaToken { info: created.info, token: token.text() })))
