@@ -225,8 +225,9 @@ impl Reader {
             self.run_block(&Block { line: 1, text: DEV_CLUSTER.into(), output: None }).await?;
         }
 
-        let makes_hosts =
-            |block: &Block| ["quiltd init ", "install.sh server)"].iter().any(|it| block.text.contains(it));
+        let makes_hosts = |block: &Block| {
+            ["quiltd init ", "install.sh server)", "install.sh host"].iter().any(|it| block.text.contains(it))
+        };
         if mentions(page, "root@") && !page.blocks.iter().any(makes_hosts) {
             self.run_blocks(&pages::load(pages::THREE_HOSTS)?).await?;
         }

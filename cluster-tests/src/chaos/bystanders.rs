@@ -39,7 +39,7 @@ impl Bystanders {
     /// fail.
     pub(super) async fn start(cluster: &Cluster, planted: Option<Planted>) -> Result<Self> {
         let leader = until("a leader", || cluster.presumed_leader()).await?;
-        let settings = json!({"name": "bystanders", "pod_cidr": "10.99.0.0/16",
+        let settings = json!({"name": "bystanders", "pod_cidr": "10.199.0.0/16",
             "node_timeout_secs": NODE_TIMEOUT_SECS, "placement_grace_secs": GRACE_SECS});
         let tenant = Tenant::create(cluster.tenants(&[leader])?, &settings).await?;
         let pods = tenant.kubernetes_path(PODS);

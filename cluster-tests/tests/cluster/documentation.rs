@@ -70,6 +70,7 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "docs/start/install.md",
     crate::provider::PAGE,
     crate::public_name::PAGE,
+    crate::setup::on_hosts::PAGE,
     pages::LOCAL_BACKUPS,
     pages::LOCAL_RESTORES,
     pages::S3_BACKUPS,

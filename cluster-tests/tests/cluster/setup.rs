@@ -4,6 +4,9 @@
 //! `systemctl` are simulated, and the host 10.0.0.N is the directory `../hosts/N`. `packages/on_hosts.rs` tests these
 //! commands under the real systemd.
 
+mod interrupted;
+pub(crate) mod on_hosts;
+
 use anyhow::Result;
 use cluster_tests::{pages, reader};
 
@@ -35,6 +38,7 @@ async fn setup_can_be_repeated_and_refuses_what_would_do_harm() -> Result<()> {
         [ "$(ssh -n root@10.0.0.1 grep -cFf /var/lib/quiltd/admin.key ../var/log/quiltd.log)" = 0 ]
 
         refused 5 'cannot listen on' ssh -n root@10.0.0.2 $server --listen 10.0.0.1:6443
+        refused 0 'room for only 1 node' ssh -n root@10.0.0.2 $server --pod-cidr 10.42.0.0/24 --dry-run
         refused 5 'is not empty' ssh -n root@10.0.0.2 $server --data-dir dist
         refused 5 'cannot read --addon-dir' ssh -n root@10.0.0.2 $server --addon-dir /missing --dry-run
         refused 2 'begins with quiltd-server' ssh root@10.0.0.2 $server --join-file - <<< "$(grep quiltd-agent <<< "$tokens")"

@@ -183,6 +183,7 @@ const PAGES: &[(&str, &str)] = &[
     ("docs/operate/agents.md", "documentation::page::start_agents"),
     ("docs/operate/certificates.md", "documentation::page::operate_replicas"),
     ("docs/operate/damaged-data.md", "documentation::page::operate_recovery"),
+    ("docs/operate/hosts.md", "setup::on_hosts::*"),
     ("docs/operate/logins.md", "documentation::page::start_another_node"),
     ("docs/operate/lost-quorum.md", "documentation::page::operate_recovery"),
     ("docs/operate/provider.md", "provider::*"),
