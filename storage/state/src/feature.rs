@@ -74,10 +74,13 @@ pub enum Feature {
     /// Replicas record the state of each file in their directory of manifests. Earlier releases do not have these
     /// records.
     ManifestStates,
+    /// Hosts have records, and the replica of a host stays a learner until its node is ready. Earlier releases would
+    /// promote that replica at once.
+    HostRecords,
 }
 
 impl Feature {
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::LevelInData,
         Self::SharedNames,
         Self::EncryptedBackups,
@@ -95,6 +98,7 @@ impl Feature {
         Self::WireGuard,
         Self::K3sConventions,
         Self::ManifestStates,
+        Self::HostRecords,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -111,7 +115,8 @@ impl Feature {
             | Self::WrittenConditions
             | Self::WireGuard
             | Self::K3sConventions
-            | Self::ManifestStates => 4,
+            | Self::ManifestStates
+            | Self::HostRecords => 4,
         }
     }
 

@@ -63,7 +63,7 @@ pub(super) async fn admit(
 
 /// Answers as a replica of an earlier release does, which lacks these routes, while such a replica may be a member.
 async fn require_feature(operator: &Operator) -> Result<(), Refusal> {
-    if operator.api.store.has_feature(Feature::RevocableJoinTokens).await {
+    if operator.api.store.has_feature(Feature::HostRecords).await {
         return Ok(());
     }
     let hint = "finish the upgrade of all replicas; quiltd status shows their releases";
