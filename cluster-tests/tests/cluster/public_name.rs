@@ -14,7 +14,8 @@ use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
 pub(crate) const PAGE: &str = "docs/operate/public-name.md";
 
 /// Prepares what the page assumes: a public CA that all hosts trust, its certificate, the names, and a running nginx.
-/// Host 4 cannot connect to the replicas. The certificates `first` and `second` are only for servers.
+/// Host 4 cannot connect to the replicas. The certificates `first` and `second` are only for servers. Host 5 also has a
+/// forward proxy, which alone knows the name `hidden.example.org` for nginx.
 pub(crate) const PREPARE: &str = r#"key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -config /dev/null'
     openssl req -x509 $key -subj '/CN=Public Root' -addext basicConstraints=critical,CA:true \
         -keyout public.key -out public.crt -days 90
@@ -41,6 +42,16 @@ error_log /var/log/nginx-error.log warn;
 events {}
 http { access_log /var/log/nginx-access.log; include /etc/nginx/conf.d/*.conf; }
 END
+    ssh 10.0.0.5 'printf "10.0.0.1 direct.example.org\n10.0.0.5 hidden.example.org\n" >> /etc/hosts
+        cat > connect; chmod +x connect
+        setsid busybox nc -ll -p 3128 -e ./connect &> /dev/null < /dev/null &' <<'END'
+#!/bin/bash
+read -r method target _
+while read -r header && [ "$header" != $'\r' ]; do :; done
+[[ $method = CONNECT && $target = *.example.org:* ]] || exit
+printf 'HTTP/1.1 200 OK\r\n\r\n'
+exec busybox nc "${target%:*}" "${target##*:}"
+END
     for n in 1 2 3; do
         ssh 10.0.0.$n 'mkdir -p /etc/quiltd; echo "audit-policy-file: audit.yaml" > /etc/quiltd/config.yaml
             cat > /etc/quiltd/audit.yaml' <<< '{apiVersion: audit.k8s.io/v1, kind: Policy,
@@ -48,18 +59,35 @@ END
     done"#;
 
 /// What holds after the page, each with the script that shows it.
-const CHECKS: [(&str, &str); 8] = [
+const CHECKS: [(&str, &str); 11] = [
     (
-        "an agent without --ca and with only the name serves logs, and trusts the control plane's CA",
+        "an agent without --ca that reaches nginx only through HTTPS_PROXY serves logs, and has the control plane's CA",
         r#"quiltd cluster join-token default -o 'jsonpath={.join_token}' | ssh 10.0.0.4 'cat > join.token
             touch none.yaml
-            setsid quiltd agent --config none.yaml --server https://api.example.org --cluster default --name bare \
+            export HTTPS_PROXY=http://10.0.0.5:3128
+            setsid quiltd agent --config none.yaml --server https://hidden.example.org --cluster default --name bare \
                 --join-token-file join.token --data-dir bare &> /var/log/bare.log < /dev/null &'
         kubectl wait --for=create node/bare --timeout=2m
         kubectl run hello --image none --overrides '{"spec": {"nodeName": "bare"}}' --command -- sh -c 'echo hi; sleep 999'
         kubectl wait --for=condition=Ready pod/hello --timeout=2m
         until kubectl --kubeconfig public.kubeconfig logs hello | grep -x hi; do sleep 0.2; done
         until quiltd operator certs list -o 'jsonpath={.agents.without}' | grep -x 0; do sleep 0.2; done"#,
+    ),
+    (
+        "gateways lead through HTTPS_PROXY to a replica's own certificate, with and without nginx",
+        r#"scp cp/ca.crt 10.0.0.4:
+        ssh -n 10.0.0.4 'curl -fsS --cacert ca.crt "https://127.0.0.1:$(cat bare/gateway.port)/readyz"'
+        (unset QUILTD_CA; quiltd kubeconfig --failover --address direct.example.org --no-discovery) |
+            ssh 10.0.0.4 'cat > direct.kubeconfig
+                HTTPS_PROXY=http://10.0.0.5:3128 kubectl --kubeconfig direct.kubeconfig get --raw /readyz'"#,
+    ),
+    (
+        "a kubeconfig has a CA unless its server has a public certificate, even one that is not declared",
+        r#"unset QUILTD_CA
+        count_cas() { quiltd kubeconfig --no-discovery --address "$1" > printed && grep -c authority printed; }
+        [ "$(count_cas direct.example.org)" = 0 ]
+        echo '10.0.0.1 kubernetes.default.svc' >> /etc/hosts
+        [ "$(SSL_CERT_FILE=cp/ca.crt count_cas kubernetes.default.svc)" = 1 ]"#,
     ),
     ("SPDY passes", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false kubectl --kubeconfig public.kubeconfig exec web -- true"),
     (
@@ -103,15 +131,27 @@ const CHECKS: [(&str, &str); 8] = [
         scp second.key 10.0.0.1:/etc/quiltd/privkey.pem
         until serves second; do sleep 0.2; done"#,
     ),
+    (
+        "nginx serves at once after it has counted all replicas as failed",
+        r#"ssh -n 10.0.0.5 'nft "add table ip cut; add chain ip cut out { type filter hook output priority 0; }
+            add rule ip cut out tcp dport 6443 reject with tcp reset"'
+        until ssh -n 10.0.0.5 'test "$(grep -o "temporarily disabled.*https://10.0.0.[123]" /var/log/nginx-error.log |
+            grep -o ".$" | sort -u | wc -l)" = 3'; do
+            curl -s https://api.example.org/readyz
+        done
+        ssh -n 10.0.0.5 nft delete table ip cut
+        curl -fsS https://api.example.org/readyz"#,
+    ),
 ];
 
-/// Removes the page's timeout, and waits until nginx has ended an idle poll in one way or another.
+/// Removes the page's timeout, and waits until nginx has ended two idle polls of a node in one way or another.
 const IDLE: &str = r#"sed -i /proxy_read_timeout/d /etc/nginx/conf.d/quiltd.conf
     kill "$(cat /run/nginx.pid)"
     while [ -e /run/nginx.pid ]; do sleep 0.1; done
     rm /var/log/nginx-*.log
     nginx &> /dev/null
-    until grep -E 'timeout_secs=300[^"]*" (304|504)' /var/log/nginx-access.log; do sleep 1; done
+    ended() { grep -E 'timeout_secs=300[^"]*" (304|504)' /var/log/nginx-access.log | cut -d ' ' -f 7; }
+    until ended | sort | uniq -d | grep .; do sleep 1; done
     ! grep -E 'timed out|disabled' /var/log/nginx-error.log"#;
 
 async fn follow_page(hosts: &Hosts) -> Result<()> {

@@ -114,7 +114,7 @@ async fn later_sources_override_earlier_ones() -> Result<()> {
         refused 2 from-flag quiltd server --config c.yaml --audit-policy-file from-flag
         refused 2 "'none.yaml' not found" quiltd server --config none.yaml
         echo 'server: cp-1' > a.yaml
-        refused 2 '--ca <FILE>' quiltd agent --config a.yaml --cluster default
+        refused 2 '--ca FILE is required' quiltd agent --config a.yaml --cluster default
         refused 1 none.yaml quiltd agent --config a.yaml --cluster default --ca ca --runtime cri --registries-file none.yaml"#])
     .await
 }

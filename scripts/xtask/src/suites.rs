@@ -137,8 +137,8 @@ const SUITES: &[Suite] = &[
         tests: &[(
             CLUSTER,
             "backups::* certificates::* command_line::* damage::* endpoints::* floating_address::* health::* keys::* \
-            membership::* monitoring::* one_address::* recovery::* restart::* restore::* setup::* shared_names::* \
-            stored_data::* support::* time::*",
+            membership::* monitoring::* one_address::* public_name::* recovery::* restart::* restore::* setup::* \
+            shared_names::* stored_data::* support::* time::*",
         )],
         paths: "proto/* raft/* storage/* src/cli/* src/host/* src/server/src/* src/quiltd/src/* \
             src/quiltd/monitoring/* src/quiltd/systemd/* cluster-tests/backups/* \

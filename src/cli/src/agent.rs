@@ -15,7 +15,7 @@ use quilt_host::tls::files;
 use quilt_host::{output, signals};
 use quilt_values::quantity::Quantity;
 
-use crate::client::{duration, parse_listen, tls_address};
+use crate::client::{duration, parse_listen, require_ca, tls_address};
 use crate::confirm::Confirm;
 
 /// The hidden subcommand by which the agent starts a *keeper*, the process that supervises one container.
@@ -50,8 +50,8 @@ pub(crate) struct Agent {
     /// File with a join token, as printed by quiltd cluster join-token; needed for the first start only.
     #[arg(long, value_name = "FILE")]
     join_token_file: Option<PathBuf>,
-    /// CA certificate of the control plane, PEM. Without this flag, the CAs of the system or those in `SSL_CERT_FILE`
-    /// verify --server.
+    /// CA certificate of the control plane, PEM. A DNS name in --server with a public certificate needs none: the CAs
+    /// of the system or those in `SSL_CERT_FILE` verify it.
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Name of the node; the hostname by default.
@@ -260,6 +260,7 @@ impl Agent {
     }
 
     pub(super) fn options(self) -> anyhow::Result<AgentOptions> {
+        require_ca(self.ca.as_deref(), &self.server)?;
         // clap requires `--cluster` unless there is a subcommand, so the default is never used.
         let cluster = self.cluster.unwrap_or_default();
 

@@ -34,6 +34,8 @@ pub(crate) const API_VERSION: &str = "client.authentication.k8s.io/v1";
 pub(crate) const CREDENTIAL: &str = "QUILTD_EXEC_CREDENTIAL";
 /// The ports for proxies. They are below the node ports of Services and the ports that the kernel picks.
 const PORTS: std::ops::Range<u16> = 20_000..30_000;
+/// The variables that say through which forward proxy this host reaches the replicas.
+const PROXY_VARIABLES: [&str; 6] = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy", "NO_PROXY", "no_proxy"];
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -155,6 +157,9 @@ impl ExecCredential {
         }
 
         command.env_clear().current_dir("/").process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
+        for name in PROXY_VARIABLES {
+            command.envs(std::env::var_os(name).map(|value| (name, value)));
+        }
         for name in ["SSL_CERT_FILE", "SSL_CERT_DIR"] {
             let path = std::env::var_os(name).and_then(|path| std::path::absolute(path).ok());
             command.envs(path.map(|path| (name, path)));

@@ -14,7 +14,7 @@ use quilt_host::tls::files;
 use quilt_host::{log, machine, output, signals};
 use tokio::net::TcpListener;
 
-use crate::client::{block_on, duration, tls_address};
+use crate::client::{block_on, duration, require_ca, tls_address};
 use crate::discovery::{DiscoveryOptions, control_plane_name};
 
 /// How often the file in --ca is read again.
@@ -40,8 +40,8 @@ pub(crate) struct Proxy {
         value_name = "URL"
     )]
     address: Vec<String>,
-    /// CA certificate of the control plane, PEM; a changed file takes effect without a restart. Without this flag, the
-    /// CAs of the system or those in `SSL_CERT_FILE` verify --address.
+    /// CA certificate of the control plane, PEM; a changed file takes effect without a restart. A DNS name in --address
+    /// with a public certificate needs none.
     #[arg(long, env = "QUILTD_CA", value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Address for clients; port 0 picks a free one.
@@ -63,6 +63,7 @@ impl Proxy {
                 .hint("give the URL of a replica");
         }
 
+        require_ca(self.ca.as_deref(), &self.address)?;
         let ca_pem = self.ca.as_deref().map(files::read).transpose().context("--ca")?;
         let ca_pem = ca_pem.unwrap_or_else(|| roots::SYSTEM_LINE.to_owned());
         let client = match &self.ca {

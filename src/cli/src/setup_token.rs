@@ -19,7 +19,7 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
 use crate::client::session::{Limit, Request, Session};
-use crate::client::{Connection, block_on, duration, has_dns_name, tls_address, whole_seconds};
+use crate::client::{Connection, block_on, duration, may_be_public, tls_address, whole_seconds};
 use crate::find;
 
 const CA: &str = "/api/admin/ca";
@@ -275,7 +275,7 @@ impl NewSetupToken {
         };
 
         // A new replica receives the root key, so no CA but the control plane's own may vouch for the server it asks.
-        let is_by_name = session.urls().iter().any(|url| has_dns_name(url));
+        let is_by_name = session.urls().iter().any(|url| may_be_public(url));
         let has_public_name = public_certificate.is_some() || is_by_name && roots::includes_system(trusted);
         let is_public = has_public_name && matches!(self.purpose, Purpose::Agent | Purpose::Login);
 

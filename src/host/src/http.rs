@@ -135,10 +135,16 @@ pub fn certificates(pem: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
 }
 
 /// Whether two CA bundles belong to the same control plane. A replaced CA stays in the bundle for years, so one shared
-/// certificate is enough.
+/// certificate is enough. A public CA beside the own ones does not count, because other control planes use it too.
 pub fn share_certificate(one_pem: &str, other_pem: &str) -> bool {
-    let [one, other] = [one_pem, other_pem].map(|pem| certificates(pem).unwrap_or_default());
-    one.iter().any(|certificate| other.contains(certificate))
+    let compares_own = roots::has_own(one_pem) && roots::has_own(other_pem);
+    let list = |pem: &str| {
+        let compared = if compares_own { roots::select_own(pem) } else { pem.to_owned() };
+        certificates(&compared).unwrap_or_default()
+    };
+
+    let other = list(other_pem);
+    list(one_pem).iter().any(|certificate| other.contains(certificate))
 }
 
 pub(crate) fn private_key(pem: &str) -> anyhow::Result<rustls_pki_types::PrivateKeyDer<'static>> {
@@ -161,6 +167,11 @@ pub fn unreachable(address: &str, ca_pem: Option<&str>, error: &reqwest::Error) 
 pub fn is_certificate_time_error(error: &reqwest::Error) -> bool {
     let cause = describe_innermost_cause(error);
     NOT_VALID_YET.iter().chain(&EXPIRED).any(|words| cause.contains(words))
+}
+
+/// Whether the server's certificate was refused because no trusted CA has issued it.
+pub fn is_unknown_issuer(error: &reqwest::Error) -> bool {
+    describe_innermost_cause(error).contains("UnknownIssuer")
 }
 
 fn describe_innermost_cause(error: &reqwest::Error) -> String {
@@ -236,7 +247,7 @@ fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
         (
             "its certificate is not signed by the CA given with --ca",
             "use the ca.crt of this control plane, and the port of the API, not the one for peers; for a name with a \
-             public certificate, leave out --ca",
+             public certificate, leave out --ca, or log in with a new token",
         )
     } else if has(&["NotValidForName"]) {
         (
@@ -265,6 +276,17 @@ mod tests {
     use rustls_pki_types::UnixTime;
 
     use super::*;
+    use crate::tls::authority::Authority;
+
+    #[test]
+    fn a_public_ca_does_not_make_two_control_planes_one() {
+        let create = |name| Authority::create(name).expect("a CA").pair().certificate.clone();
+        let [one, other, public] = ["quiltd serving CA", "quiltd serving CA", "Public Root"].map(create);
+
+        assert!(!share_certificate(&format!("{one}{public}"), &format!("{other}{public}")));
+        assert!(share_certificate(&format!("{one}{public}"), &one));
+        assert!(share_certificate(&format!("{one}{public}"), &public));
+    }
 
     #[test]
     fn library_errors_are_explained() {

@@ -7,8 +7,8 @@
 //! | [`replicas`] | knows the addresses of the replicas and which of them are ready |
 //! | [`events`] | sends Kubernetes Events about pods in batches |
 //! | [`gateway`] | forwards the connections of containers to a replica that is ready |
-//! | [`tunnel`] | keeps open the connection through which replicas reach the node |
 //! | [`passthrough`] | carries those connections through a reverse proxy that ends TLS |
+//! | [`tunnel`] | keeps open the connection through which replicas reach the node |
 //! | [`roots`] | reads the CAs by which a client verifies the control plane |
 
 pub(crate) mod client;

@@ -29,6 +29,11 @@ pub fn includes_system(file: &str) -> bool {
     file.lines().any(|line| line.trim() == SYSTEM_LINE.trim())
 }
 
+#[must_use]
+pub fn without_system(file: &str) -> String {
+    file.replace(SYSTEM_LINE.trim(), "")
+}
+
 /// Returns the certificates that are written in the file.
 pub(crate) fn parse(file: &str) -> Result<Vec<CertificateDer<'static>>, RootsError> {
     Ok(CertificateDer::pem_slice_iter(file.as_bytes()).collect::<Result<_, _>>()?)
@@ -66,10 +71,16 @@ fn split(file: &str) -> impl Iterator<Item = (String, &str)> {
     blocks.filter_map(|block| Some((read_base_name(block)?, block)))
 }
 
+/// Returns a file with only those CAs that a control plane has created.
+#[must_use]
+pub fn select_own(file: &str) -> String {
+    split(file).filter(|(name, _)| name == OWN_NAME).flat_map(|(_, block)| [block, "\n"]).collect()
+}
+
 /// Whether the file has a CA that a control plane has created.
 #[must_use]
 pub fn has_own(file: &str) -> bool {
-    split(file).any(|(name, _)| name == OWN_NAME)
+    !select_own(file).is_empty()
 }
 
 /// Whether the file has a CA that no control plane has created.

@@ -15,7 +15,7 @@ use anyhow::Context;
 use quilt_agent::roots;
 use quilt_api_types::Verbatim;
 use quilt_api_types::status::Status;
-use quilt_host::exit::Hinted;
+use quilt_host::exit::{Failure, Hinted};
 use quilt_host::tls::files;
 use reqwest::Method;
 use serde::Serialize;
@@ -202,9 +202,19 @@ pub(crate) fn tls_address(text: &str) -> Result<String, String> {
     found.ok_or_else(|| "expected the https URL of a replica, such as https://10.0.0.1:6443".to_owned())
 }
 
-/// Whether the host of a URL is a DNS name, and not an IP address.
-pub(crate) fn has_dns_name(url: &str) -> bool {
-    url.parse::<reqwest::Url>().is_ok_and(|url| url.domain().is_some_and(|name| name != "localhost"))
+/// Whether the host of a URL is a name for which a public CA could issue a certificate.
+pub(crate) fn may_be_public(url: &str) -> bool {
+    url.parse::<reqwest::Url>().is_ok_and(|url| url.domain().is_some_and(|name| name.contains('.')))
+}
+
+/// Refuses to do without `--ca` if none of the `urls` can have a public certificate.
+pub(crate) fn require_ca(ca: Option<&Path>, urls: &[String]) -> anyhow::Result<()> {
+    if ca.is_some() || urls.iter().any(|url| may_be_public(url)) {
+        return Ok(());
+    }
+
+    let error = Failure::Usage(format!("--ca FILE is required for {}", urls.join(", ")));
+    Err(error).hint("pass the control plane's ca.crt; only a DNS name with a public certificate needs none")
 }
 
 /// Converts a duration to the whole seconds that requests have. The server refuses one that is too long.

@@ -4,6 +4,7 @@
 //! The control plane's *shared name* is a DNS name or IP address that an operator has set for all replicas, such as
 //! that of a load balancer.
 
+mod authority;
 pub(crate) mod text;
 
 use std::net::SocketAddr;
@@ -14,7 +15,6 @@ use std::time::Duration;
 use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_agent::roots;
 use quilt_api_types::operators::{Endpoint, PublicCertificate};
 use quilt_host::exit::{self, Failure, hinted};
 use quilt_host::output;
@@ -25,7 +25,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::client::session::{Limit, Session};
-use crate::client::{Connection, block_on, duration, has_dns_name};
+use crate::client::{Connection, block_on, duration, require_ca};
 use crate::kubeconfig::text::{Credential, render};
 use crate::{exec_credential, find};
 
@@ -119,7 +119,8 @@ impl Kubeconfig {
     }
 
     pub(super) fn render(&self) -> anyhow::Result<String> {
-        let token_file = &self.connection.token_file;
+        let Connection { address, ca, token_file, .. } = &self.connection;
+        require_ca(ca.as_deref(), address)?;
         let trusted = self.connection.read_ca()?;
         let token = if self.command.is_empty() {
             Some(files::read(required(token_file.as_deref(), "--token-file FILE or QUILTD_TOKEN_FILE")?)?)
@@ -153,46 +154,16 @@ impl Kubeconfig {
             {
                 addresses.push(shared);
             }
-            // Clients verify the replicas themselves, while their local proxy also probes the public name.
-            let mut ca = self.add_own_ca(trusted)?;
-            if public_certificate.is_some() && !roots::includes_system(&ca) && !roots::has_other(&ca) {
-                ca = format!("{}\n{}", ca.trim_end(), roots::SYSTEM_LINE);
-            }
+            let ca = authority::choose_for_failover(&self.connection, trusted, public_certificate)?;
             let listen = self.listen.map_or_else(|| exec_credential::proxy_address(&addresses, &ca), Ok)?;
             (format!("https://{listen}"), ca, self.through_proxy(&credential, &addresses)?)
         } else {
-            let is_shared = shared.is_some();
             let server = shared.or_else(|| addresses.into_iter().next()).context("--address URL is required")?;
-            let is_public = public_certificate.is_some()
-                || has_dns_name(&server)
-                    && roots::includes_system(&trusted)
-                    && (!is_shared || self.connection.ca.is_none() && self.connection.address.contains(&server));
-            let ca = match is_public {
-                true if roots::has_other(&trusted) && !roots::includes_system(&trusted) => trusted,
-                true => String::new(),
-                false => self.add_own_ca(trusted)?,
-            };
+            let ca = authority::choose_for_server(&self.connection, trusted, public_certificate, &server)?;
             (server, ca, credential)
         };
 
         Ok(render(&[("quilt".to_owned(), format!("{server}{path}"))], &ca, &credential))
-    }
-
-    /// Adds the control plane's own CA to a CA file that lacks it.
-    fn add_own_ca(&self, trusted: String) -> anyhow::Result<String> {
-        if roots::has_own(&trusted) {
-            return Ok(trusted);
-        }
-
-        if self.connection.ca.is_none() {
-            let is_plain = self.connection.address.iter().any(|url| url.starts_with("http://"));
-            let error = Failure::Usage("--ca FILE or QUILTD_CA is required: the kubeconfig contains it".into());
-            return if is_plain { Err(error.into()) } else { self.connection.fetch_ca() };
-        }
-
-        // The file may be all that clients need, and the command also works without an answer.
-        let timeout = self.connection.timeout.min(DISCOVERY_TIMEOUT);
-        Ok(Connection { timeout, ..self.connection.clone() }.fetch_ca().unwrap_or(trusted))
     }
 
     /// Returns the control plane's shared name, and the URLs of its replicas, beginning with those in `--address`.

@@ -9,7 +9,7 @@ use quilt_controllers::Controllers;
 use quilt_host::audit::AuditLog;
 use quilt_host::exit::{Failure, Hinted};
 use quilt_host::identity::renewal::Renewal;
-use quilt_host::identity::{ReplicaIdentity, first_start, root_key, stand_in};
+use quilt_host::identity::{ReplicaIdentity, first_start, names, root_key, stand_in};
 use quilt_host::options::{KvApi, Options, Start};
 use quilt_host::signals::termination;
 use quilt_host::tls::files::{self, ReplicaFiles};
@@ -147,7 +147,19 @@ fn load_identity(options: &Options) -> anyhow::Result<ReplicaIdentity> {
 fn open_sni_certificates(options: &Options) -> anyhow::Result<Arc<SniCertificates>> {
     let mut files = options.public.tls_sni_cert_key.clone();
     files.extend(stand_in::find_public_files(&ReplicaFiles::new(&options.data_dir))?);
-    SniCertificates::open(&files).map(Arc::new)
+    let sni = SniCertificates::open(&files)?;
+
+    // A wildcard easily covers the host name of the replica, by which agents and new replicas may know it.
+    let host = names::host_of(options.peer_address()).to_ascii_lowercase();
+    if sni.has_name(&host) {
+        tracing::warn!(
+            host,
+            "clients that use this host name get the public certificate, and fail if they have only ca.crt: \
+             name the public names in --tls-sni-cert-key CERT,KEY:NAME"
+        );
+    }
+
+    Ok(Arc::new(sni))
 }
 
 fn open_data_dir(options: &Options, identity: &ReplicaIdentity) -> anyhow::Result<Home> {

@@ -14,9 +14,11 @@ mod replica;
 mod tls;
 
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use quilt_api_types::agents::PASSTHROUGH_HEADER;
 use reqwest::Client;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
@@ -289,9 +291,9 @@ impl Replicas {
         PROXY.note_success(response.url());
 
         // The error page of a proxy lacks the header, and says nothing about the replicas behind it.
-        let is_proxied = response.headers().contains_key(quilt_api_types::agents::PASSTHROUGH_HEADER);
+        let is_proxied = response.headers().contains_key(PASSTHROUGH_HEADER);
         if is_proxied || !response.status().is_server_error() {
-            replica.needs_passthrough.store(is_proxied, std::sync::atomic::Ordering::Relaxed);
+            replica.needs_passthrough.store(is_proxied, Ordering::Relaxed);
         }
 
         // The body must be read, so that the connection can be used again.
