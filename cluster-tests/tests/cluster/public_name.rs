@@ -75,7 +75,7 @@ const CHECKS: [(&str, &str); 11] = [
     ),
     (
         "gateways lead through HTTPS_PROXY to a replica's own certificate, with and without nginx",
-        r#"scp cp/ca.crt 10.0.0.4:
+        r#"scp cp/ca.crt root@10.0.0.4:/root/ca.crt
         ssh -n 10.0.0.4 'curl -fsS --cacert ca.crt "https://127.0.0.1:$(cat bare/gateway.port)/readyz"'
         (unset QUILTD_CA; quiltd kubeconfig --failover --address direct.example.org --no-discovery) |
             ssh 10.0.0.4 'cat > direct.kubeconfig
@@ -92,8 +92,9 @@ const CHECKS: [(&str, &str); 11] = [
     ("SPDY passes", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false kubectl --kubeconfig public.kubeconfig exec web -- true"),
     (
         "a large body passes, and a watch is not held back",
-        r#"head -c 1000000 /dev/zero > large
-        kubectl --kubeconfig public.kubeconfig create configmap large --from-file large
+        r#"head -c 1000000 /dev/urandom > large
+        kubectl create configmap large --from-file large --dry-run=client -o json |
+            kubectl --kubeconfig public.kubeconfig create -f -
         api() { curl -fsSN -H "Authorization: Bearer $(cat cp/admin.key)" "$@"; }
         grep -m 1 ADDED < <(api 'https://api.example.org/api/v1/namespaces?watch&fieldSelector=metadata.name=default')"#,
     ),
@@ -125,10 +126,10 @@ const CHECKS: [(&str, &str); 11] = [
     (
         "half of a renewal raises an alarm, and the whole one is served",
         r#"serves() { curl -sv https://direct.example.org:6443/readyz 2>&1 | grep "subject: CN=$1"; }
-        scp second.crt 10.0.0.1:/etc/quiltd/fullchain.pem
+        scp second.crt root@10.0.0.1:/etc/quiltd/fullchain.pem
         until { quiltd status || true; } 2>&1 | grep 'replica 1: .* do not match'; do sleep 0.2; done
         serves first
-        scp second.key 10.0.0.1:/etc/quiltd/privkey.pem
+        scp second.key root@10.0.0.1:/etc/quiltd/privkey.pem
         until serves second; do sleep 0.2; done"#,
     ),
     (
