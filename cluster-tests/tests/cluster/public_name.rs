@@ -151,7 +151,7 @@ const IDLE: &str = r#"sed -i /proxy_read_timeout/d /etc/nginx/conf.d/quiltd.conf
     while [ -e /run/nginx.pid ]; do sleep 0.1; done
     rm /var/log/nginx-*.log
     nginx &> /dev/null
-    ended() { grep -E 'timeout_secs=300[^"]*" (304|504)' /var/log/nginx-access.log | cut -d ' ' -f 7; }
+    ended() { grep -E 'timeout_secs=300[^"]*" (304|504)' /var/log/nginx-access.log | grep -o 'GET [^?]*'; }
     until ended | sort | uniq -d | grep .; do sleep 1; done
     ! grep -E 'timed out|disabled' /var/log/nginx-error.log"#;
 

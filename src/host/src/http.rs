@@ -272,15 +272,19 @@ fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
 
 #[cfg(test)]
 mod tests {
+    use rcgen::{CertificateParams, DnType, KeyPair};
     use rustls::CertificateError;
     use rustls_pki_types::UnixTime;
 
     use super::*;
-    use crate::tls::authority::Authority;
 
     #[test]
     fn a_public_ca_does_not_make_two_control_planes_one() {
-        let create = |name| Authority::create(name).expect("a CA").pair().certificate.clone();
+        let create = |name: &str| {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").pem()
+        };
         let [one, other, public] = ["quiltd serving CA", "quiltd serving CA", "Public Root"].map(create);
 
         assert!(!share_certificate(&format!("{one}{public}"), &format!("{other}{public}")));
