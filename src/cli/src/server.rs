@@ -120,7 +120,7 @@ pub(crate) struct Server {
     #[command(flatten)]
     pub(super) ranges: RangeFlags,
     #[command(flatten)]
-    public: Box<PublicAccess>,
+    public: PublicAccess,
     #[command(flatten)]
     ui: UiFlags,
     #[command(flatten)]
@@ -280,7 +280,7 @@ impl Server {
             add_on_dir: self.addon_dir,
             start: if joined.is_some() { Start::Join } else { Start::Bootstrap },
             names: self.name,
-            public: *self.public,
+            public: self.public,
             kv_api: self.kv_api.into(),
             log_keep_bytes: self.log_keep,
             history_window: self.history_window,
