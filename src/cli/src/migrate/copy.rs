@@ -18,7 +18,11 @@ pub(super) const COPY: &str = "migrate.quilt.sh/copy";
 /// The claim was empty, so all files in it are from an attempt to copy it.
 const STARTED: &str = "started";
 pub(super) const DONE: &str = "done";
+/// Set by the user, whose new claim has its files already.
+pub(super) const SKIP: &str = "skip";
 
+/// Alone, `sleep` would ignore the signal to end, while the application is down.
+const WAIT: &str = "trap 'exit 0' TERM; sleep inf & wait";
 const TAR: [&str; 7] = ["tar", "-C", "/data", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*"];
 
 /// Whether the files of this object of the old cluster are copied.
@@ -57,8 +61,6 @@ pub(super) struct Transfer<'a> {
     pub(super) claim: &'a Object,
     pub(super) old_pod: Object,
     pub(super) new_pod: Object,
-    /// Whether the new claim may have files of an earlier attempt.
-    is_resumed: bool,
 }
 
 impl<'a> Transfer<'a> {
@@ -77,8 +79,7 @@ impl<'a> Transfer<'a> {
         new_pod["spec"]["affinity"] =
             json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}});
 
-        let is_resumed = new.find_twin(claim).is_some_and(|twin| twin.annotation(COPY) == Some(STARTED));
-        Self { claim, old_pod: Object::new(old_pod), new_pod: Object::new(new_pod), is_resumed }
+        Self { claim, old_pod: Object::new(old_pod), new_pod: Object::new(new_pod) }
     }
 
     /// Whether the old Pod can start only after the application has stopped.
@@ -86,42 +87,53 @@ impl<'a> Transfer<'a> {
         self.claim.items(&["spec", "accessModes"]).contains(&json!("ReadWriteOncePod"))
     }
 
+    /// Returns the arguments of kubectl that run a command in the copying Pod, whose name is the same in both clusters.
     fn exec<'b>(&'b self, command: &[&'b str]) -> Vec<&'b str> {
-        [&["exec", "--stdin", "--namespace", self.claim.namespace(), self.new_pod.name(), "--"], command].concat()
+        [&["exec", "--namespace", self.claim.namespace(), self.new_pod.name(), "--"], command].concat()
     }
 
     /// Leaves the new claim empty. Files that no attempt has written are never deleted, because a provisioner may have
     /// given both claims the same directory.
     pub(super) fn prepare(&self, new: &Cluster) -> Result<()> {
-        if self.is_resumed {
-            return new.run(&self.exec(&["find", "/data", "-mindepth", "1", "-delete"])).map(drop);
+        // The mark is read now, because another run may have finished while this one asked for confirmation.
+        let claims = new.list_in(self.claim.namespace(), "persistentvolumeclaims")?;
+        if claims.iter().any(|it| it.name() == self.claim.name() && it.annotation(COPY) == Some(STARTED)) {
+            new.run(&self.exec(&["find", "/data", "-mindepth", "1", "-delete"]))?;
+            self.mark(new, None)?;
         }
+        self.require_empty(new)
+    }
 
+    fn require_empty(&self, new: &Cluster) -> Result<()> {
         let found =
             new.run(&self.exec(&["find", "/data", "-mindepth", "1", "-maxdepth", "1", "!", "-name", "lost+found"]))?;
         if !found.is_empty() {
             let error = Failure::Refused(format!("{} is not empty in the new cluster", self.claim));
             let hint = format!(
-                "if it has the right files already, give it the annotation {COPY}={DONE}, and repeat this command"
+                "if it has the right files already, give it the annotation {COPY}={SKIP}, and repeat this command"
             );
             return Err(hinted(error, hint));
         }
-        self.mark(new, STARTED)
+        Ok(())
     }
 
-    fn mark(&self, new: &Cluster, progress: &str) -> Result<()> {
-        new.patch(self.claim, &json!({"metadata": {"annotations": {COPY: progress}}}))
+    fn mark(&self, new: &Cluster, progress: Option<&str>) -> Result<()> {
+        new.annotate(self.claim, COPY, progress)
     }
 
     /// Copies the files with their owners and modes, and compares their checksums.
     pub(super) fn run(&self, old: &Cluster, new: &Cluster) -> Result<()> {
         output::note(&format!("copying {}", self.claim));
-        let pack = [&TAR[..], &["--sparse", "-cf", "-", "."]].concat();
-        let unpack = [&TAR[..], &["-xf", "-"]].concat();
+        self.require_empty(new)?;
+        self.mark(new, Some(STARTED))?;
 
-        let mut reader = old.command(&self.exec(&pack)).stdout(Stdio::piped()).spawn()?;
+        let pack = self.exec(&[&TAR[..], &["--sparse", "-cf", "-", "."]].concat());
+        let mut unpack = self.exec(&[&TAR[..], &["-xf", "-"]].concat());
+        unpack.insert(1, "--stdin");
+
+        let mut reader = old.command(&pack).stdout(Stdio::piped()).spawn()?;
         let archive = reader.stdout.take().context("kubectl has no standard output")?;
-        let written = new.command(&self.exec(&unpack)).stdin(archive).status();
+        let written = new.command(&unpack).stdin(archive).status();
         let read = reader.wait()?;
         ensure!(written?.success() && read.success(), "tar has failed for {}", self.claim);
 
@@ -129,7 +141,7 @@ impl<'a> Transfer<'a> {
         let files = self.list_checksums(old)?;
         ensure!(self.list_checksums(new)? == files, "the files of {} differ after the copy", self.claim);
 
-        self.mark(new, DONE)?;
+        self.mark(new, Some(DONE))?;
         output::line(&format!("copied {}: {}", self.claim, output::counted(files.len() as u64, "file", "files")));
         Ok(())
     }
@@ -167,7 +179,7 @@ fn build_pod(claim: &Object, image: &str, cluster: &Inventory) -> Value {
             "securityContext": {"runAsUser": 0},
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim.name()}}],
             "containers": [{
-                "name": "copy", "image": image, "command": ["sleep", "inf"],
+                "name": "copy", "image": image, "command": ["sh", "-c", WAIT],
                 "resources": {"requests": zero, "limits": zero},
                 "volumeMounts": [{"name": "data", "mountPath": "/data"}],
             }],

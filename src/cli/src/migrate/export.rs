@@ -59,11 +59,12 @@ pub(super) fn find_carrier<'a>(object: &'a Object, old: &Inventory) -> Option<&'
         return None;
     }
 
+    let is_setting = group == "rbac.authorization.k8s.io" || matches!(object.kind(), "Service" | "ConfigMap");
     let carrier = match object.namespace() {
         "" if object.kind() == "Namespace" => object.name(),
         "" => object.release_namespace()?,
-        // Charts have roles there for their leader election.
-        "kube-system" if group == "rbac.authorization.k8s.io" => object.release_namespace()?,
+        // Charts have roles there for their leader election, and Services for metrics.
+        "kube-system" if is_setting => object.release_namespace()?,
         namespace => namespace,
     };
     Some(carrier).filter(|carrier| *carrier != "kube-system")

@@ -21,8 +21,9 @@ pub(super) const CRON_JOB: &str = "CronJob.batch";
 pub(super) const JOB: &str = "Job.batch";
 
 /// The manifests that k3s writes into its directory at each start, without their extension.
-pub(super) const K3S_MANIFESTS: &str = "ccm coredns local-storage rolebindings runtimes traefik aggregated-metrics-reader \
-    auth-delegator auth-reader metrics-apiservice metrics-server-deployment metrics-server-service resource-reader";
+pub(super) const K3S_MANIFESTS: &str = "ccm coredns gateway-api-crd local-storage rolebindings runtimes traefik \
+    aggregated-metrics-reader auth-delegator auth-reader metrics-apiservice metrics-server-deployment \
+    metrics-server-service resource-reader";
 
 #[derive(Clone, Debug)]
 pub(super) struct Object {
@@ -32,7 +33,7 @@ pub(super) struct Object {
 }
 
 /// Returns the kind with its group, of an object or of a reference to one.
-pub(super) fn qualify_kind(typed: &Value) -> String {
+fn qualify_kind(typed: &Value) -> String {
     let kind = field::text_or_empty(typed, &["kind"]);
     match split_api_version(field::text_or_empty(typed, &["apiVersion"])) {
         ("", _) => kind.to_owned(),
@@ -110,15 +111,27 @@ impl Object {
         self.kind == "Pod" && !["Succeeded", "Failed"].contains(&self.text(&["status", "phase"]))
     }
 
+    /// Whether the object is a Pod that ends when a move stops its workload.
+    pub(super) fn is_stoppable_pod(&self) -> bool {
+        let is_workload = |owner: &Value| {
+            [REPLICA_SET, STATEFUL_SET, DAEMON_SET, "ReplicationController"].contains(&qualify_kind(owner).as_str())
+        };
+        self.is_live_pod() && self.owners().iter().any(is_workload)
+    }
+
     /// Whether k3s or Kubernetes has created the object for itself.
     pub(super) fn is_system(&self) -> bool {
         let source = self.annotation("objectset.rio.cattle.io/owner-name").unwrap_or_default();
         let source_kind = self.annotation("objectset.rio.cattle.io/owner-gvk").unwrap_or_default();
-        let is_packaged =
-            K3S_MANIFESTS.split(' ').any(|name| name == source) && self.kind != "HelmChartConfig.helm.cattle.io";
+        let is_packaged = K3S_MANIFESTS.split(' ').any(|name| name == source)
+            && matches!(self.namespace(), "" | "kube-system")
+            && self.kind != "HelmChartConfig.helm.cattle.io";
         let is_generated = source_kind.ends_with("Kind=HelmChart") || source_kind.ends_with("Kind=Service");
         let is_traefik = self.release_namespace() == Some("kube-system")
-            && matches!(self.annotation("meta.helm.sh/release-name"), Some("traefik" | "traefik-crd"));
+            && matches!(
+                self.annotation("meta.helm.sh/release-name"),
+                Some("traefik" | "traefik-crd" | "gateway-api-crd")
+            );
         let has_system_name = self.namespace().is_empty()
             && self.kind != "Node"
             && (["system:", "system-", "k3s-"].iter().any(|start| self.name().starts_with(start))

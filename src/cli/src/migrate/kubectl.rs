@@ -140,14 +140,18 @@ impl Cluster {
         Ok(errors(&result))
     }
 
-    /// Sends a merge patch. Other users of this machine can see it in the arguments, so it must have no secret.
+    /// Sends a merge patch to the object that has the kind, namespace and name of `object`.
     pub(super) fn patch(&self, object: &Object, patch: &Value) -> Result<()> {
-        let metadata = json!({"name": object.name(), "namespace": object.namespace()});
-        let target =
-            json!({"apiVersion": object.text(&["apiVersion"]), "kind": object.text(&["kind"]), "metadata": metadata});
-        let patch = patch.to_string();
-        let arguments = ["patch", "--filename=-", "--type=merge", "--field-manager", MANAGER, "--patch", &patch];
-        self.require_success(&self.attempt(&arguments, &target.to_string())?).map(drop)
+        let target = format!("{}/{}", object.kind(), object.name());
+        let namespace = format!("--namespace={}", object.namespace());
+        let arguments =
+            ["patch", &target, &namespace, "--type=merge", "--field-manager", MANAGER, "--patch-file=/dev/stdin"];
+        self.require_success(&self.attempt(&arguments, &patch.to_string())?).map(drop)
+    }
+
+    /// Sets an annotation, or removes it.
+    pub(super) fn annotate(&self, object: &Object, key: &str, value: Option<&str>) -> Result<()> {
+        self.patch(object, &json!({"metadata": {"annotations": {key: value}}}))
     }
 }
 

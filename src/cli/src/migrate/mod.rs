@@ -95,7 +95,7 @@ impl Check {
         } else {
             let mut findings = checks::check_cluster(clusters);
             findings.extend(files::check_registries(self.k3s_registries.as_deref()));
-            findings.extend(files::check_manifests(self.k3s_manifests.as_deref(), clusters));
+            findings.extend(files::check_manifests(self.k3s_manifests.as_deref(), &new));
             findings
         };
 

@@ -14,7 +14,7 @@ use quilt_values::field;
 use serde_json::json;
 
 use super::checks::{self, Clusters, Level};
-use super::copy::{self, COPY, DONE, Transfer};
+use super::copy::{self, COPY, DONE, SKIP, Transfer};
 use super::export::{self, Stage};
 use super::inventory::{CLAIM, CRD, DAEMON_SET, Inventory, Object};
 use super::kubectl::{Cluster, MANAGER};
@@ -24,8 +24,10 @@ use crate::confirm::Confirm;
 
 /// Annotation of the new namespace: the UID of the old one.
 const SOURCE: &str = "migrate.quilt.sh/source";
-/// Annotation of the new namespace: all objects have been created.
+/// Annotation of the new namespace: whether all objects have been created.
 const MOVED: &str = "migrate.quilt.sh/moved";
+/// Annotation of the old namespace, from the stop of its application until `back`. Without it, copies are outdated.
+const STOPPED: &str = "migrate.quilt.sh/stopped";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -51,7 +53,7 @@ pub(super) struct Move {
     #[arg(long, value_delimiter = ',', value_name = "CHECK", hide_possible_values = true,
           value_parser = PossibleValuesParser::new(checks::list_names()))]
     ignore: Vec<String>,
-    /// Image of the Pods that copy claims. It needs GNU tar, find and coreutils.
+    /// Image of the Pods that copy claims. It needs sh, GNU tar, find and coreutils.
     #[arg(long, default_value = "debian:13", value_name = "IMAGE")]
     copy_image: String,
     /// How long to wait for Pods to start or stop. The copy itself has no limit.
@@ -105,7 +107,7 @@ impl Move {
                 self.clean_up(&old, &new);
                 return Err(exit::reworded(error, |text| format!("{text}\nthis run has stopped nothing")));
             }
-            if let Err(error) = self.switch(&old, &new, &transfers, &new_objects) {
+            if let Err(error) = self.switch(&old, &new, &transfers, clusters) {
                 self.clean_up(&old, &new);
                 return Err(exit::reworded(error, |text| {
                     format!("{text}\nrepeat this command to resume, or run: {back}")
@@ -138,6 +140,10 @@ impl Move {
         let nodes: Vec<&str> = new.of_kind("Node").map(Object::name).collect();
         let mut transfers = Vec::new();
         for claim in claims.into_iter().filter(|claim| !is_copied(claim, new)) {
+            if let Some(pod) = new.of_kind("Pod").find(|pod| copy::uses_claim(pod, claim)) {
+                return Err(Failure::Refused(format!("{pod} uses the unfinished copy of {claim}: stop it")).into());
+            }
+
             let node = choose_node(claim.name(), &self.node, &nodes)?;
             transfers.push(Transfer::plan(claim, node, &self.copy_image, old, new));
         }
@@ -168,7 +174,8 @@ impl Move {
     }
 
     /// Does all during which the application is down.
-    fn switch(&self, old: &Cluster, new: &Cluster, transfers: &[Transfer<'_>], new_objects: &Inventory) -> Result<()> {
+    fn switch(&self, old: &Cluster, new: &Cluster, transfers: &[Transfer<'_>], before: Clusters<'_>) -> Result<()> {
+        old.annotate(before.old.require_namespace(&self.name)?, STOPPED, Some("true"))?;
         for workload in old.list_in(&self.name, stop::RESOURCES)? {
             let Some(patch) = stop::plan_stop(&workload) else { continue };
             old.patch(&workload, &patch)?;
@@ -177,8 +184,9 @@ impl Move {
 
         self.wait_for(|| {
             let pods = old.list_in(&self.name, "pods")?;
-            let user = pods.iter().find(|pod| transfers.iter().any(|it| copy::uses_claim(pod, it.claim)));
-            Ok(user.map(|pod| format!("{pod} still uses a claim in the old cluster")))
+            let uses_claim = |pod| transfers.iter().any(|it| copy::uses_claim(pod, it.claim));
+            let running = pods.iter().find(|pod| pod.is_stoppable_pod() || uses_claim(pod));
+            Ok(running.map(|pod| format!("{pod} still runs in the old cluster")))
         })?;
         let exclusive = transfers.iter().filter(|it| it.is_exclusive()).map(|it| &it.old_pod);
         copy::start_pods(old, &Vec::from_iter(exclusive), self.timeout)?;
@@ -190,7 +198,7 @@ impl Move {
 
         // The application may have changed its objects until it stopped, and something may have started it again.
         let old_objects = old.read()?;
-        let clusters = Clusters { old: &old_objects, new: new_objects };
+        let clusters = Clusters { old: &old_objects, new: before.new };
         self.require_final(clusters, transfers)?;
         self.create(new, clusters)
     }
@@ -232,7 +240,7 @@ impl Move {
         }
 
         let namespace = clusters.old.require_namespace(&self.name)?;
-        new.patch(namespace, &json!({"metadata": {"annotations": {MOVED: "true"}}}))
+        new.annotate(namespace, MOVED, Some("true"))
     }
 
     fn wait_until_ready(&self, new: &Cluster) -> Result<()> {
@@ -263,8 +271,12 @@ impl Move {
     }
 }
 
+fn find_copy_state<'a>(claim: &Object, new: &'a Inventory) -> Option<&'a str> {
+    new.find_twin(claim)?.annotation(COPY)
+}
+
 fn is_copied(claim: &Object, new: &Inventory) -> bool {
-    new.find_twin(claim).is_some_and(|twin| twin.annotation(COPY) == Some(DONE))
+    matches!(find_copy_state(claim, new), Some(DONE | SKIP))
 }
 
 fn find_running<'a>(namespace: &str, old: &'a Inventory) -> Option<&'a Object> {
@@ -274,7 +286,8 @@ fn find_running<'a>(namespace: &str, old: &'a Inventory) -> Option<&'a Object> {
 /// Fails if a move would overwrite objects that it has not created, or would use an outdated copy.
 fn find_progress(name: &str, clusters: Clusters<'_>) -> Result<Progress> {
     let Clusters { old, new } = clusters;
-    let uid = old.require_namespace(name)?.text(&["metadata", "uid"]);
+    let source = old.require_namespace(name)?;
+    let uid = source.text(&["metadata", "uid"]);
     let Some(target) = new.get("Namespace", "", name) else { return Ok(Progress::Unfinished) };
     if target.text(&["metadata", "uid"]) == uid {
         return Err(Failure::Usage("--from and --to are the same cluster".into()).into());
@@ -289,16 +302,18 @@ fn find_progress(name: &str, clusters: Clusters<'_>) -> Result<Progress> {
         return Err(hinted(error, "delete it there; a move overwrites nothing"));
     }
 
-    let is_moved = target.annotation(MOVED).is_some();
-    let has_copies = old.of_kind(CLAIM).any(|claim| claim.namespace() == name && is_copied(claim, new));
-    match find_running(name, old) {
-        Some(workload) if is_moved || has_copies => {
-            let error = Failure::Refused(format!("{workload} runs again in the old cluster, so the copy is outdated"));
-            Err(hinted(error, "to move again, first delete the namespace in the new cluster"))
-        }
-        _ if is_moved => Ok(Progress::Moved),
-        _ => Ok(Progress::Unfinished),
+    let is_moved = target.annotation(MOVED) == Some("true");
+    let has_copies = old.of_kind(CLAIM).any(|it| it.namespace() == name && find_copy_state(it, new) == Some(DONE));
+    let has_restarted = source.annotation(STOPPED).is_none() || find_running(name, old).is_some();
+    if has_restarted && (is_moved || has_copies) {
+        let error = Failure::Refused("the namespace has run again in the old cluster, so its copy is outdated".into());
+        let hint = format!(
+            "to move again, delete the namespace in the new cluster, or else the moved objects and its annotation {SOURCE}"
+        );
+        return Err(hinted(error, hint));
     }
+
+    Ok(if is_moved { Progress::Moved } else { Progress::Unfinished })
 }
 
 /// Returns the objects that move, in the order of their creation.
@@ -317,7 +332,8 @@ fn list_moving<'a>(name: &str, clusters: Clusters<'a>) -> Vec<Moving<'a>> {
         let mut exported = export::export(source, clusters.old);
         if source.kind() == "Namespace" {
             field::set(&mut exported.value, &["metadata", "annotations", SOURCE], source.text(&["metadata", "uid"]));
-            field::remove(&mut exported.value, &["metadata", "annotations", MOVED]);
+            field::set(&mut exported.value, &["metadata", "annotations", MOVED], "false");
+            field::remove(&mut exported.value, &["metadata", "annotations", STOPPED]);
         }
         field::remove(&mut exported.value, &["metadata", "annotations", COPY]);
         objects.push(Moving { source, exported, stage: export::find_stage(source) });
@@ -374,16 +390,20 @@ impl Back {
     pub(super) fn run(&self) -> Result<()> {
         let old = Cluster::old(&self.from);
         old.require_context()?;
-        copy::remove_pods(&old, &self.name)?;
 
+        let namespaces = old.list_in(&self.name, "namespaces")?;
+        let stopped = namespaces.iter().find(|it| it.name() == self.name && it.annotation(STOPPED).is_some());
         let workloads = old.list_in(&self.name, stop::RESOURCES)?;
         let patches: Vec<_> = workloads.iter().filter_map(|it| Some((it, stop::plan_start(it)?))).collect();
-        if patches.is_empty() {
-            return Err(
-                Failure::NotFound(format!("no move has stopped a workload in the namespace '{}'", self.name)).into()
-            );
+        copy::remove_pods(&old, &self.name)?;
+        if stopped.is_none() && patches.is_empty() {
+            return Err(Failure::NotFound(format!("no move has stopped the namespace '{}'", self.name)).into());
         }
 
+        // First, so that the copy counts as outdated before anything can write.
+        if let Some(namespace) = stopped {
+            old.annotate(namespace, STOPPED, None)?;
+        }
         for (workload, patch) in patches {
             old.patch(workload, &patch)?;
             output::line(&format!("started {workload}"));
@@ -400,23 +420,31 @@ mod tests {
     #[test]
     fn a_move_overwrites_nothing_and_uses_no_outdated_copy() {
         let started = "{is: v1 Namespace a, metadata: {annotations: {migrate.quilt.sh/source: u}}}";
-        let moved =
-            "{is: v1 Namespace a, metadata: {annotations: {migrate.quilt.sh/source: u, migrate.quilt.sh/moved: x}}}";
+        let moved = "{is: v1 Namespace a, metadata: {annotations: {migrate.quilt.sh/source: u, migrate.quilt.sh/moved: 'true'}}}";
         let copied = "{is: v1 PersistentVolumeClaim a/data, metadata: {annotations: {migrate.quilt.sh/copy: done}}}";
 
-        for (replicas, new, expected) in [
-            (1, String::new(), "Unfinished"),
-            (1, "{is: v1 Namespace a}, {is: v1 ServiceAccount a/default}".into(), "Unfinished"),
-            (1, "{is: v1 Namespace a, metadata: {uid: u}}".into(), "the same cluster"),
-            (1, format!("{{is: v1 Namespace a}}, {copied}"), "has persistentvolumeclaim/data in a already"),
-            (1, format!("{started}, {{is: v1 PersistentVolumeClaim a/data}}"), "Unfinished"),
-            (0, format!("{started}, {copied}"), "Unfinished"),
-            (1, format!("{started}, {copied}"), "outdated"),
-            (0, moved.into(), "Moved"),
-            (1, moved.into(), "outdated"),
+        // The annotations of the old namespace, and the replicas of its Deployment.
+        let running = ("", 1);
+        let stopped = ("migrate.quilt.sh/stopped: 'true'", 0);
+        let scaled_up = (stopped.0, 1);
+        let scaled_down_after_back = ("", 0);
+
+        for ((annotations, replicas), new, expected) in [
+            (running, String::new(), "Unfinished"),
+            (running, "{is: v1 Namespace a}, {is: v1 ServiceAccount a/default}".into(), "Unfinished"),
+            (running, "{is: v1 Namespace a, metadata: {uid: u}}".into(), "the same cluster"),
+            (running, format!("{{is: v1 Namespace a}}, {copied}"), "has persistentvolumeclaim/data in a already"),
+            (running, format!("{started}, {{is: v1 PersistentVolumeClaim a/data}}"), "Unfinished"),
+            (running, format!("{started}, {}", copied.replace(DONE, SKIP)), "Unfinished"),
+            (stopped, format!("{started}, {copied}"), "Unfinished"),
+            (scaled_up, format!("{started}, {copied}"), "outdated"),
+            (stopped, moved.into(), "Moved"),
+            (scaled_up, moved.into(), "outdated"),
+            (scaled_down_after_back, moved.into(), "outdated"),
         ] {
             let old = Inventory::from_yaml(&format!(
-                "[{{is: v1 Namespace a, metadata: {{uid: u}}}}, {{is: v1 ServiceAccount a/default}},
+                "[{{is: v1 Namespace a, metadata: {{uid: u, annotations: {{{annotations}}}}}}},
+                {{is: v1 ServiceAccount a/default}},
                 {{is: v1 PersistentVolumeClaim a/data}}, {{is: apps/v1 Deployment a/web, spec: {{replicas: {replicas}}}}}]"
             ));
             let progress = find_progress("a", Clusters { old: &old, new: &Inventory::from_yaml(&format!("[{new}]")) });

@@ -52,8 +52,10 @@
     - is: v1 Node k3s-1
       metadata:
         labels: {svccontroller.k3s.cattle.io/enablelb: "true", svccontroller.k3s.cattle.io/lbpool: inside}
-        annotations: {k3s.io/node-args: '["server", "--token=secret", "--disable", "servicelb"]'}
+        annotations: {k3s.io/node-args: '["server", "--agent-token=secret", "--unknown", "value"]'}
       spec: {taints: [{key: CriticalAddonsOnly}]}
+    - {is: v1 Service a/inner, metadata: {labels: {svccontroller.k3s.cattle.io/lbpool: inside}}, spec: {type: LoadBalancer}}
+    - {is: v1 Service a/outer, spec: {type: LoadBalancer}}
     - {is: v1 Secret kube-system/key, metadata: {labels: {sealedsecrets.bitnami.com/sealed-secrets-key: active}}}
     - {is: v1 ConfigMap kube-system/coredns-custom, data: {a.override: log}}
   new:
@@ -63,7 +65,9 @@
     - "dns coredns-custom data[a.override], line 1, has no effect on nodes of quiltd agent: expected hosts, rewrite or forward"
     - kube-system key the new cluster lacks it
     - node-label k3s-1 no new node has its label svccontroller.k3s.cattle.io/lbpool=inside
-    - k3s-flag k3s-1 runs k3s with --disable, --token
+    - node-label inner no new node has the label svccontroller.k3s.cattle.io/lbpool=inside
+    - k3s-flag --agent-token make a token for nodes with quiltd setup token agent
+    - k3s-flag --unknown see quiltd setup host --help
     - node-taint k3s-1 has the taint CriticalAddonsOnly
 
 # Traffic.
@@ -96,7 +100,8 @@
 # Storage.
 - old:
     - {is: v1 Namespace a, metadata: {labels: {pod-security.kubernetes.io/enforce: restricted}}}
-    - {is: v1 ResourceQuota a/cpu, spec: {hard: {requests.cpu: "1", secrets: "9"}}}
+    - {is: v1 ResourceQuota a/cpu, spec: {hard: {requests.cpu: "1", pods: "1"}}}
+    - {is: v1 ResourceQuota a/full, spec: {hard: {count/pods: "0"}}}
     - {is: storage.k8s.io/v1 StorageClass own, provisioner: rancher.io/local-path}
     - {is: storage.k8s.io/v1 StorageClass longhorn, provisioner: driver.longhorn.io}
     - is: v1 PersistentVolume kept
@@ -105,13 +110,16 @@
     - {is: v1 PersistentVolume nfs}
     - {is: v1 PersistentVolumeClaim a/kept, spec: {volumeName: kept, storageClassName: local-path}}
     - {is: v1 PersistentVolumeClaim a/nfs, spec: {volumeName: nfs, storageClassName: manual}}
+    - {is: v1 PersistentVolumeClaim a/doomed, metadata: {deletionTimestamp: "2026-01-01T00:00:00Z"}}
     - {is: v1 PersistentVolumeClaim a/raw, spec: {volumeMode: Block, storageClassName: longhorn}}
     - {is: apps/v1 DaemonSet a/files, spec: {template: {spec: {volumes: [{hostPath: {path: /srv}}, {hostPath: {path: /proc}}]}}}}
   finds:
     - block-volume raw is a block device
     - cluster-object longhorn moves with no namespace, and needs the driver driver.longhorn.io
     - cluster-object own moves with no namespace
+    - deleted-claim doomed is deleted as soon as its Pods stop, and does not move
     - host-path files mounts from the host /srv
+    - pod-quota full has no room for the Pods that copy claims, which are 1
     - pod-security a enforces the level restricted
     - static-volume nfs the new cluster lacks its volume nfs, which no provisioner has created
     - storage-class raw the new cluster lacks its class longhorn

@@ -1,13 +1,16 @@
 //! The checks of kinds, of what serves the whole cluster, and of the settings of k3s.
 
+use std::collections::BTreeSet;
+
 use quilt_api_types::dns::{self, DnsSettings};
+use quilt_host::config::k3s;
 use quilt_objects::kinds::registry::registry;
-use quilt_values::field;
+use quilt_values::k3s::{ENABLE_LB, LB_POOL, LOCAL_PATH};
 
 use super::Level::{Breaks, Handled, Note};
-use super::{Check, Clusters, describe};
+use super::{Check, Clusters, Finding, describe};
 use crate::migrate::export::{find_carrier, is_account_token, name_owner};
-use crate::migrate::inventory::{CLAIM, CRD, Object};
+use crate::migrate::inventory::{CLAIM, CRD, Inventory, Object};
 
 pub(super) const CHECKS: &[Check] = &[
     Check {
@@ -52,7 +55,8 @@ pub(super) const CHECKS: &[Check] = &[
         name: "node-label",
         level: Breaks,
         find: find_balancer_labels,
-        remedy: "label the new nodes before you move a Service, or load balancers answer on other nodes than in k3s",
+        remedy: "give the new nodes these labels first, with --node-label or kubectl label, or load balancers answer on \
+                 other nodes than in k3s",
     },
     Check {
         name: "node-taint",
@@ -60,12 +64,6 @@ pub(super) const CHECKS: &[Check] = &[
         find: find_taints,
         remedy: "give the new host --node-taint. The add-on traefik tolerates CriticalAddonsOnly and the taints of the \
                  control plane; with any other, the host does not answer on the ports 80 and 443",
-    },
-    Check {
-        name: "k3s-flag",
-        level: Note,
-        find: find_flags,
-        remedy: "look up each in the table of settings on the manual's page \"Move from k3s\"",
     },
     Check {
         name: "account-token",
@@ -97,9 +95,6 @@ pub(super) const CHECKS: &[Check] = &[
 const LOCAL_GROUPS: [&str; 5] =
     ["", "storage.k8s.io", "networking.k8s.io", "certificates.k8s.io", "apiregistration.k8s.io"];
 const SHARED_KINDS: [&str; 4] = ["StorageClass", "CSIDriver", "VolumeAttributesClass", "IngressClass"];
-
-/// The bindings that k3s creates without a mark of its own.
-const K3S_BINDINGS: [&str; 2] = ["kube-apiserver-kubelet-admin", "clustercidrs-node"];
 
 fn find_missing_kind(object: &Object, clusters: Clusters<'_>) -> Option<String> {
     let has_own_check = matches!(object.group_and_version().0, "helm.cattle.io" | "traefik.containo.us");
@@ -138,13 +133,13 @@ fn find_cluster_object(object: &Object, clusters: Clusters<'_>) -> Option<String
 
     let stays =
         object.namespace().is_empty() && object.owners().is_empty() && find_carrier(object, clusters.old).is_none();
-    let is_wanted = is_shared && is_served && !is_traefik_2 && !K3S_BINDINGS.contains(&object.name());
+    let is_wanted = is_shared && is_served && !is_traefik_2;
     if !stays || !is_wanted || clusters.new.find_twin(object).is_some() {
         return None;
     }
 
     Some(match object.text(&["provisioner"]) {
-        "" | "rancher.io/local-path" => "moves with no namespace".into(),
+        "" | LOCAL_PATH => "moves with no namespace".into(),
         driver => format!("moves with no namespace, and needs the driver {driver}"),
     })
 }
@@ -170,16 +165,25 @@ fn find_dns_directives(object: &Object, _: Clusters<'_>) -> Option<String> {
     (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
-fn find_balancer_labels(node: &Object, clusters: Clusters<'_>) -> Option<String> {
-    let labels = field::map(&node.value, &["metadata", "labels"]).filter(|_| node.kind() == "Node")?;
-    let missing = labels.iter().filter(|(key, value)| {
-        key.starts_with("svccontroller.k3s.cattle.io/")
-            && clusters.new.of_kind("Node").all(|new| new.label(key) != value.as_str())
-    });
-    describe(
-        "no new node has its label",
-        missing.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())),
-    )
+/// Finds the labels that choose the nodes of load balancers in the old cluster, and that no new node has.
+fn find_balancer_labels(object: &Object, clusters: Clusters<'_>) -> Option<String> {
+    let is_restricted = || clusters.old.of_kind("Node").any(|node| node.label(ENABLE_LB).is_some());
+    let (start, enabled) = match object.kind() {
+        "Node" => ("no new node has its label", object.label(ENABLE_LB).filter(|value| *value == "true")),
+        "Service" if object.text(&["spec", "type"]) == "LoadBalancer" && is_restricted() => {
+            ("no new node has the label", Some("true"))
+        }
+        _ => return None,
+    };
+
+    let mut missing = Vec::new();
+    for (key, value) in [(ENABLE_LB, enabled), (LB_POOL, object.label(LB_POOL))] {
+        let Some(value) = value else { continue };
+        if clusters.new.of_kind("Node").all(|node| node.label(key) != Some(value)) {
+            missing.push(format!("{key}={value}"));
+        }
+    }
+    describe(start, missing)
 }
 
 fn find_taints(node: &Object, _: Clusters<'_>) -> Option<String> {
@@ -187,11 +191,24 @@ fn find_taints(node: &Object, _: Clusters<'_>) -> Option<String> {
     describe("has the taint", keys.filter(|key| node.kind() == "Node" && !key.starts_with("node.kubernetes.io/")))
 }
 
-/// Lists only the names of flags, because their values may be secret.
-fn find_flags(node: &Object, _: Clusters<'_>) -> Option<String> {
-    let arguments: Vec<String> = serde_json::from_str(node.annotation("k3s.io/node-args")?).ok()?;
-    let flags = arguments.iter().filter(|it| it.starts_with("--")).filter_map(|it| it.split('=').next());
-    describe("runs k3s with", flags)
+/// Returns a note for each flag of any node of k3s. It leaves out the values, which may be secret.
+pub(super) fn check_flags(old: &Inventory) -> Vec<Finding> {
+    let mut flags = BTreeSet::new();
+    for text in old.of_kind("Node").filter_map(|node| node.annotation("k3s.io/node-args")) {
+        let arguments: Vec<String> = serde_json::from_str(text).unwrap_or_default();
+        let names = arguments.iter().filter_map(|argument| argument.strip_prefix("--")?.split('=').next());
+        flags.extend(names.map(str::to_owned));
+    }
+
+    let report = |flag: String| Finding {
+        check: "k3s-flag",
+        level: Note,
+        namespace: None,
+        object: format!("flag --{flag}"),
+        problem: k3s::find_advice(&flag).unwrap_or("see quiltd setup host --help").to_owned(),
+        remedy: "choose the settings before you set up the first host, because its ranges cannot be changed",
+    };
+    flags.into_iter().map(report).collect()
 }
 
 #[derive(Clone, Copy, PartialEq)]

@@ -119,6 +119,7 @@ pub(super) fn report_unread(what: impl Display, why: impl Display) -> Finding {
 pub(super) fn check_cluster(clusters: Clusters<'_>) -> Vec<Finding> {
     let unread = clusters.old.unread.iter().chain(&clusters.new.unread);
     let mut findings: Vec<Finding> = unread.map(|it| report_unread(&it.what, &it.why)).collect();
+    findings.extend(cluster::check_flags(clusters.old));
 
     let is_copier = |object: &Object| object.label(COPY).is_some();
     for object in clusters.old.all().filter(|object| !object.is_system() && !is_copier(object)) {

@@ -186,6 +186,15 @@ mod tests {
     use super::needs_traefik_2;
 
     #[test]
+    fn no_short_rule_panics() {
+        const TOKENS: [&str; 8] = ["Host", "Query(", "`", "\"", ",", "{", "é", " "];
+        for number in 0..TOKENS.len().pow(5) {
+            let rule: String = (0..5).map(|place| TOKENS[number / TOKENS.len().pow(place) % TOKENS.len()]).collect();
+            assert!(!needs_traefik_2(&rule) || rule.contains(['`', '"']), "{rule}");
+        }
+    }
+
+    #[test]
     fn rules_of_traefik_2_are_recognized() {
         for (rule, expected) in [
             ("Host(`a`, `b`)", true),

@@ -4,7 +4,7 @@ use quilt_values::field;
 
 use super::Level::{Breaks, Handled, Note};
 use super::{Check, Clusters, describe};
-use crate::migrate::copy::has_files;
+use crate::migrate::copy::{COPY, has_files};
 use crate::migrate::export::{find_carrier, is_provisioned};
 use crate::migrate::inventory::{CLAIM, Object, STORAGE_CLASS};
 
@@ -13,8 +13,8 @@ pub(super) const CHECKS: &[Check] = &[
         name: "storage-class",
         level: Breaks,
         find: find_missing_class,
-        remedy: "create a class of this name in the new cluster, with its CSI driver, or with the provisioner volumes.quilt.sh \
-                 for directories on the nodes",
+        remedy: "create the class in the new cluster, with its CSI driver. A class of rancher.io/local-path needs none: the \
+                 built-in provisioner serves it",
     },
     Check {
         name: "static-volume",
@@ -32,6 +32,15 @@ pub(super) const CHECKS: &[Check] = &[
         remedy: "its data is not copied: use the backup and restore of its application or driver",
     },
     Check {
+        name: "deleted-claim",
+        level: Breaks,
+        find: |claim, _| {
+            (claim.kind() == CLAIM && !claim.text(&["metadata", "deletionTimestamp"]).is_empty())
+                .then(|| "is deleted as soon as its Pods stop, and does not move".into())
+        },
+        remedy: "if you need its data, give its volume the policy Retain, and bind a new claim to it in k3s",
+    },
+    Check {
         name: "host-path",
         level: Breaks,
         find: find_host_paths,
@@ -43,6 +52,12 @@ pub(super) const CHECKS: &[Check] = &[
         find: find_restricted_namespace,
         remedy: "the Pods that copy claims run as root: label the namespace pod-security.kubernetes.io/enforce=baseline, \
                  and change that back after the move",
+    },
+    Check {
+        name: "pod-quota",
+        level: Breaks,
+        find: find_pod_quota,
+        remedy: "raise the quota for the time of the move",
     },
     Check {
         name: "storage-path",
@@ -102,18 +117,31 @@ fn find_host_paths(object: &Object, clusters: Clusters<'_>) -> Option<String> {
     describe("mounts from the host", paths.filter(|path| !ON_EVERY_HOST.contains(path)))
 }
 
-fn has_claims_to_copy(namespace: &str, clusters: Clusters<'_>) -> bool {
-    clusters.old.of_kind(CLAIM).any(|claim| claim.namespace() == namespace && has_files(claim, clusters.old))
+fn count_claims_to_copy(namespace: &str, clusters: Clusters<'_>) -> usize {
+    clusters.old.of_kind(CLAIM).filter(|claim| claim.namespace() == namespace && has_files(claim, clusters.old)).count()
+}
+
+fn find_pod_quota(quota: &Object, clusters: Clusters<'_>) -> Option<String> {
+    let limit = |key| field::text(&quota.value, &["spec", "hard", key])?.parse::<usize>().ok();
+    let allowed = ["pods", "count/pods"].into_iter().filter_map(limit).min()?;
+    let needed = count_claims_to_copy(quota.namespace(), clusters);
+
+    // The copying Pods of a killed move are deleted first.
+    let pods = clusters.old.of_kind("Pod").filter(|pod| pod.namespace() == quota.namespace());
+    let used = pods.filter(|pod| pod.is_live_pod() && pod.label(COPY).is_none()).count();
+
+    let is_full = quota.kind() == "ResourceQuota" && needed > allowed.saturating_sub(used);
+    is_full.then(|| format!("has no room for the Pods that copy claims, which are {needed}"))
 }
 
 fn find_restricted_namespace(object: &Object, clusters: Clusters<'_>) -> Option<String> {
     let is_restricted =
         object.kind() == "Namespace" && object.label("pod-security.kubernetes.io/enforce") == Some("restricted");
-    (is_restricted && has_claims_to_copy(object.name(), clusters)).then(|| "enforces the level restricted".into())
+    (is_restricted && count_claims_to_copy(object.name(), clusters) > 0).then(|| "enforces the level restricted".into())
 }
 
 fn find_storage_path(volume: &Object, _: Clusters<'_>) -> Option<String> {
-    let is_local = volume.annotation(quilt_values::volumes::PROVISIONED_BY) == Some("rancher.io/local-path");
+    let is_local = volume.annotation(quilt_values::volumes::PROVISIONED_BY) == Some(quilt_values::k3s::LOCAL_PATH);
     let path = ["local", "hostPath"].iter().find_map(|source| field::text(&volume.value, &["spec", source, "path"]))?;
     (is_local && !path.starts_with("/var/lib/rancher/k3s/storage/")).then(|| format!("is in {path}"))
 }
@@ -121,5 +149,5 @@ fn find_storage_path(volume: &Object, _: Clusters<'_>) -> Option<String> {
 fn find_quota(quota: &Object, clusters: Clusters<'_>) -> Option<String> {
     let hard = field::map(&quota.value, &["spec", "hard"]).filter(|_| quota.kind() == "ResourceQuota")?;
     let resources = hard.keys().filter(|key| key.ends_with("cpu") || key.ends_with("memory"));
-    describe("limits", resources).filter(|_| has_claims_to_copy(quota.namespace(), clusters))
+    describe("limits", resources).filter(|_| count_claims_to_copy(quota.namespace(), clusters) > 0)
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::Level::{Breaks, Handled, Note};
 use super::{Check, Clusters, describe};
 use crate::migrate::export::{find_carrier, name_owner};
-use crate::migrate::inventory::{CLAIM, DAEMON_SET, DEPLOYMENT, JOB, Object, REPLICA_SET, STATEFUL_SET, qualify_kind};
+use crate::migrate::inventory::{CLAIM, DAEMON_SET, DEPLOYMENT, JOB, Object, STATEFUL_SET};
 
 pub(super) const CHECKS: &[Check] = &[
     Check {
@@ -133,14 +133,12 @@ fn find_missing_nodes(object: &Object, clusters: Clusters<'_>) -> Option<String>
 }
 
 fn find_unstoppable_pod(pod: &Object, _: Clusters<'_>) -> Option<String> {
-    if !pod.is_live_pod() || pod.namespace() == "kube-system" {
+    if !pod.is_live_pod() || pod.is_stoppable_pod() || pod.namespace() == "kube-system" {
         return None;
     }
 
     let Some(owner) = pod.owners().first() else { return Some("has no controller".into()) };
-    let is_stopped =
-        [REPLICA_SET, STATEFUL_SET, DAEMON_SET, "ReplicationController"].contains(&qualify_kind(owner).as_str());
-    describe(&format!("belongs to {}, and uses the claim", name_owner(owner)), pod.claims()).filter(|_| !is_stopped)
+    describe(&format!("belongs to {}, and uses the claim", name_owner(owner)), pod.claims())
 }
 
 fn find_operated_workload(object: &Object, _: Clusters<'_>) -> Option<String> {
