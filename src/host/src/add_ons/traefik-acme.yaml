@@ -129,6 +129,7 @@ spec:
             - {name: TRAEFIK_ENTRYPOINTS_TRAEFIK_ADDRESS, value: ":8080"}
             - {name: TRAEFIK_PING, value: "true"}
             - {name: TRAEFIK_LOG_LEVEL, value: INFO}
+            - {name: TRAEFIK_LOG_NOCOLOR, value: "true"}
             - {name: TRAEFIK_GLOBAL_CHECKNEWVERSION, value: "false"}
             # An application that has no ready Pod yet gets its certificate too.
             - {name: TRAEFIK_PROVIDERS_KUBERNETESCRD_ALLOWEMPTYSERVICES, value: "true"}
@@ -153,12 +154,14 @@ spec:
               account=/var/run/secrets/kubernetes.io/serviceaccount
 
               # apply API PLURAL KIND NAME FIELDS
+              # A response may have keys, so only its message is printed.
               apply() {
+                echo "Authorization: Bearer $(cat $account/token)" > header; : > response
                 echo "{\"apiVersion\": \"${1#*/}\", \"kind\": \"$3\", \"metadata\": {\"name\": \"$4\"}, $5}" |
                   curl -sS --fail-with-body -m 30 -o response -X PATCH --data-binary @- --cacert $account/ca.crt \
-                    -H "Authorization: Bearer $(cat $account/token)" -H 'Content-Type: application/apply-patch+yaml' \
+                    -H @header -H 'Content-Type: application/apply-patch+yaml' \
                     "https://$KUBERNETES_SERVICE_HOST:$KUBERNETES_SERVICE_PORT/$1/namespaces/traefik-acme/$2/$4?fieldManager=publish&force=true" ||
-                  { cat response; exit 1; }
+                  { grep -o '"message": *"[^{}]*' response; exit 1; }
               }
 
               # Traefik writes its file in place, so a copy counts only if all its braces are closed.
