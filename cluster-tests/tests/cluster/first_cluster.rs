@@ -2,15 +2,18 @@
 //! the move from k3s. Each test is a list of [`Step`]s that alternate between a page's commands and checks of their
 //! result.
 
+mod from_k3s;
+
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
 use cluster_tests::pages;
 
 /// The pages whose commands these tests run.
-pub(crate) const PAGES: [&str; 7] = [ONE_HOST, APPLICATION, ADD_ONS, OFFLINE, FROM_K3S, NODES, DNS];
+pub(crate) const PAGES: [&str; 8] = [ONE_HOST, APPLICATION, ADD_ONS, CERTIFICATES, OFFLINE, FROM_K3S, NODES, DNS];
 const ONE_HOST: &str = "docs/start/one-host.md";
 const APPLICATION: &str = "docs/start/application.md";
 const ADD_ONS: &str = "docs/operate/add-ons.md";
+const CERTIFICATES: &str = "docs/operate/ingress-certificates.md";
 const OFFLINE: &str = "docs/start/offline.md";
 const FROM_K3S: &str = "docs/start/from-k3s.md";
 const NODES: &str = "docs/operate/nodes.md";
@@ -163,51 +166,34 @@ fn the_way_takes_eleven_commands() -> Result<()> {
     Ok(())
 }
 
-/// Installs an application with Helm on host-2, which stands in for k3s.
-const OLD_CLUSTER: &str = r#"ssh -n 10.0.0.2 quiltd kubeconfig > k3s.yaml; export KUBECONFIG=k3s.yaml
-    mkdir -p chart/templates; echo '{apiVersion: v2, name: blog, version: 1.0.0}' > chart/Chart.yaml
-    cat > chart/templates/all.yaml <<'END'
-kind: PersistentVolumeClaim
-apiVersion: v1
-metadata: {name: posts}
-spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
----
-kind: Deployment
-apiVersion: apps/v1
-metadata: {name: blog}
-spec:
-  selector: {matchLabels: {app: blog}}
-  template:
-    metadata: {labels: {app: blog}}
-    spec:
-      containers: [{name: main, image: "nginx:{{ .Values.tag }}", volumeMounts: [{name: posts, mountPath: /posts}]}]
-      volumes: [{name: posts, persistentVolumeClaim: {claimName: posts}}]
----
-kind: StatefulSet
-apiVersion: apps/v1
-metadata: {name: db}
-spec:
-  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete}
-  selector: {matchLabels: {app: db}}
-  template: {metadata: {labels: {app: db}}, spec: {containers: [{name: main, image: "nginx:1.21"}]}}
-  volumeClaimTemplates: [{metadata: {name: kept}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]
-END
-    helm install blog chart -n blog --create-namespace --set tag=1.21
-    kubectl -n blog expose deployment blog --port 80; kubectl -n blog create ingress blog --rule 'blog.example/*=blog:80'
-    kubectl -n blog rollout status deployment blog
-    kubectl -n blog exec deployment/blog -- sh -c 'seq 300000 > /posts/first; chown 7:8 /posts/first; chmod 640 /posts/first'
-    ssh -n 10.0.0.1 'mkdir -p /var/lib/disk; echo default-local-storage-path: /var/lib/disk >> /etc/quiltd/agent.yaml'"#;
-
-pub(crate) const THE_MOVE: [Step; 11] = [
+pub(crate) const THE_MOVE: [Step; 24] = [
     Follow(OFFLINE, ""),
-    Check("the old cluster runs an application", OLD_CLUSTER),
-    Follow(FROM_K3S, ""),
+    Check("the old cluster runs an application", from_k3s::OLD_CLUSTER),
+    Follow(FROM_K3S, "#check-what-will-break..start-the-new-cluster"),
+    Check("the check only reads, and finds all obstacles", from_k3s::CHECK_AS_READER),
+    Follow(FROM_K3S, "#start-the-new-cluster..move-a-namespace"),
+    Check("the host has the taint of a server", "kubectl taint node host-1 CriticalAddonsOnly=true:NoExecute"),
+    Check("the CA runs", from_k3s::START_CA),
+    Follow(CERTIFICATES, "#enable-the-add-on..ask-for-a-certificate"),
+    Follow(CERTIFICATES, "#use-another-ca.."),
     Check(
-        "the data and the release of Helm have moved",
-        r#"refused 1 'is not empty' copy_claim posts host-1; old get pvc kept-db-0
-        helm upgrade blog chart -n blog --set tag=1.22; new rollout status deployment/blog; eventually has_one_pod blog
-        [ "$(new exec deployment/blog -- stat -c '%u:%g %a %s' /posts/first)" = '7:8 640 1988895' ]
-        new get pods -o wide | grep -F ' 10.42.0.'; new get service blog | grep -F ' 10.43.'"#,
+        "the host serves the old certificate in spite of its taint",
+        "eventually curl -s --resolve blog.example:443:10.0.0.1 https://blog.example/
+        kubectl taint node host-1 CriticalAddonsOnly-",
+    ),
+    Check("a namespace with a finding does not move", from_k3s::REMEDIES),
+    Check(
+        "the move is killed after one claim, when the files of the other are written but not compared",
+        r#"kill_move "*migrate-$(printf posts | sha256sum | cut -c -10) -- sync *" blog --ignore helm-chart"#,
+    ),
+    Follow(FROM_K3S, "#move-a-namespace..go-back"),
+    Check("nothing is lost, and Helm goes on", from_k3s::MOVED),
+    Follow(CERTIFICATES, "#ask-for-a-certificate..use-another-ca"),
+    Follow(FROM_K3S, "#go-back.."),
+    Check(
+        "the old application has its data, and its copy is outdated",
+        "refused 5 outdated quiltd migrate namespace blog --from k3s.yaml --yes
+        old rollout status deployment/blog; old exec deployment/blog -- ls /posts/first",
     ),
     Follow(DNS, ""),
     Check(

@@ -15,7 +15,7 @@ use crate::nodes;
 /// The packages of the hosts. lintian needs `perl-openssl-defaults` by a virtual name, which debootstrap does not
 /// resolve.
 const PACKAGES: &str = "systemd,dbus,containerd,runc,containernetworking-plugins,iproute2,nftables,curl,procps,nginx,\
-    busybox-static,openssl,libnss-myhostname,lintian,perl-openssl-defaults,skopeo,jq";
+    busybox-static,openssl,libnss-myhostname,lintian,perl-openssl-defaults,skopeo,jq,pebble";
 
 /// The systemd units that are masked, because they would change the real machine, use the internet, or only take time.
 const MASKED: &str = "apt-daily.timer apt-daily-upgrade.timer fstrim.timer getty.target man-db.timer modprobe@.service \
