@@ -69,6 +69,7 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "docs/operate/monitoring.md",
     "docs/start/install.md",
     crate::provider::PAGE,
+    crate::cri::wireguard::PAGE,
     crate::public_name::PAGE,
     crate::setup::on_hosts::PAGE,
     pages::LOCAL_BACKUPS,

@@ -197,6 +197,7 @@ const PAGES: &[(&str, &str)] = &[
     ("docs/operate/keys.md", "keys::the_page_works"),
     ("docs/operate/monitoring.md", "monitoring::*"),
     ("docs/operate/bug-report.md", "support::the_page_works"),
+    ("docs/operate/wireguard.md", "cri::wireguard::*"),
     ("docs/reference/compatibility.md", "differences::the_page_*"),
     ("docs/reference/alarms.md", "monitoring::*"),
     ("docs/reference/metrics.md", "monitoring::*"),

@@ -121,7 +121,7 @@ struct ContainerFlags {
     /// UDP port for WireGuard, if the cluster uses it; 51820 by default.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     wireguard_port: Option<u16>,
-    /// MTU of new pods; by default that of the node's link, less 50 for VXLAN.
+    /// MTU of new pods; by default that of the node's link, less 50 for VXLAN or 80 for WireGuard.
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u16).range(576..))]
     mtu: Option<u16>,
     /// Sysctls that pods may set besides the safe ones, such as `net.core.somaxconn,kernel.msg*`.

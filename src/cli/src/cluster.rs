@@ -101,7 +101,9 @@ enum ClusterVerb {
         id: String,
     },
     /// Set a cluster's timeouts for nodes that send no heartbeats, or switch WireGuard on or off. Needs the admin key.
-    #[command(after_help = "Examples:\n  quiltd cluster set default --node-timeout 40s --placement-grace 2m\n  quiltd cluster set default --wireguard on")]
+    #[command(
+        after_help = "Examples:\n  quiltd cluster set default --node-timeout 40s --placement-grace 2m\n  quiltd cluster set default --wireguard on"
+    )]
     Set {
         /// ID of the cluster.
         cluster: String,
@@ -214,7 +216,8 @@ impl Cluster {
                     let timeouts =
                         [Some(set.node_timeout_secs), Some(set.placement_grace_secs), set.pod_toleration_secs];
                     let wireguard = if set.wireguard { "on" } else { "off" };
-                    let row = std::iter::once(set.id.clone()).chain(timeouts.map(cell)).chain([wireguard.into()]).collect();
+                    let row =
+                        std::iter::once(set.id.clone()).chain(timeouts.map(cell)).chain([wireguard.into()]).collect();
                     output::table(
                         &["CLUSTER", "NODE TIMEOUT (s)", "PLACEMENT GRACE (s)", "POD TOLERATION (s)", "WIREGUARD"],
                         &[row],

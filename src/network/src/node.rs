@@ -102,8 +102,10 @@ impl Node {
         })?;
         let transport = Transport::of(&stored.cluster.borrow());
         let mtu = links::create(&layout, &stored.directory, transport).await?.pod_mtu;
-        if let Some(given) = layout.node.mtu.filter(|given| *given > mtu && transport == Transport::Plain) {
-            warn!("--mtu {given} leaves no room for the headers of VXLAN on the link of this node: Pods get {mtu}");
+        if let Some(given) = layout.node.mtu.filter(|given| *given > mtu) {
+            warn!(
+                "--mtu {given} leaves no room for the headers of VXLAN or WireGuard on the link of this node: Pods get {mtu}"
+            );
         }
 
         let at = |port| SocketAddr::from((layout.bridge_address(), port));

@@ -39,7 +39,7 @@ fn a_flag_of_k3s_gets_its_replacement_and_no_similar_flag() {
 fn flags_for_containers_need_their_runtime() {
     let agent = "agent --server https://cp-1 --cluster default --ca ca.crt --data-dir /dev/null/agent";
     let flags = "--cri-socket=s --registries-file=f --bridge-name=quilt0 --dns-port=1053 --egress-limit-mbit=0 \
-        --force-vxlan --eviction-hard= --image-gc-threshold=85";
+        --force-vxlan --wireguard-port=1 --eviction-hard= --image-gc-threshold=85";
 
     for flag in flags.split(' ') {
         let output = quiltd(&agent.split(' ').chain([flag]).collect::<Vec<_>>());

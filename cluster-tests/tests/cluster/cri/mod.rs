@@ -20,6 +20,7 @@ mod streams;
 mod systemd;
 mod tools;
 mod volumes;
+pub(crate) mod wireguard;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;

@@ -46,6 +46,9 @@ pub(super) fn collect_notices(workspace: &Workspace, target: Target, program: Pr
     if program == Program::Quiltd {
         notices += "The descriptions of the Kubernetes API, by the Kubernetes Authors: Apache-2.0\n";
         notices += "RocksDB, of its two licences: Apache-2.0\n";
+        // Its crate has no file with the licence, only this line in its sources.
+        notices += "boringtun, Copyright (c) 2019 Cloudflare, Inc. All rights reserved: BSD-3-Clause, whose conditions \
+                    and disclaimer are below for curve25519-dalek\n";
         let vendor = workspace.workspace_root.join("src/server/console/vendor");
         notices += &read_text(&vendor.join("VERSIONS"))?;
         for path in find_licences(&vendor, DEPTH)? {

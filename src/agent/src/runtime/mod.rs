@@ -48,8 +48,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, ok, pending, ready};
-use quilt_api_types::network::Peering;
 use quilt_api_types::agents::{NodeFeatures, NodeImage, RuntimeHandler};
+use quilt_api_types::network::Peering;
 use quilt_streams::Streams;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -71,7 +71,8 @@ impl Levels {
     fn build_filter(&self, silent: &[&str]) -> EnvFilter {
         // If two directives name the same target, the later one wins.
         let all = format!("{},{}", self.configured, self.temporary.as_ref().map_or("", |(directives, _)| directives));
-        let silent = silent.iter().chain(&NOISY).filter(|target| !all.contains(**target)).map(|target| format!("{target}=off"));
+        let silent =
+            silent.iter().chain(&NOISY).filter(|target| !all.contains(**target)).map(|target| format!("{target}=off"));
         EnvFilter::new(silent.chain(all.split(',').flat_map(add_present_names)).collect::<Vec<_>>().join(","))
     }
 }

@@ -1,5 +1,5 @@
-//! Creates and removes the network interfaces (*links*) of a node: a bridge, the links for VXLAN and WireGuard to other nodes, and the
-//! link whose queue enforces the egress limit.
+//! Creates and removes the network interfaces (*links*) of a node: a bridge, the links for VXLAN and WireGuard to other
+//! nodes, and the link whose queue enforces the egress limit.
 //!
 //! The bridge has the node's own address in the Pod network. The *egress limit* caps the bandwidth of all traffic that
 //! Pods send off the node.
@@ -172,10 +172,10 @@ pub(crate) async fn create(layout: &Layout, directory: &Path, transport: Transpo
     }
 
     let mut uplink = find_uplink(&links, node.address)?;
-    uplink.pod_mtu = uplink.pod_mtu.min(node.mtu.unwrap_or(u32::MAX));
     if transport == Transport::WireGuard {
         uplink.pod_mtu = uplink.pod_mtu.saturating_sub(WIREGUARD_BYTES - VXLAN_BYTES);
     }
+    uplink.pod_mtu = uplink.pod_mtu.min(node.mtu.unwrap_or(u32::MAX));
 
     // Find the existing links that no longer match the settings.
     let own = Ipv4Net::from(layout.bridge_address());
@@ -244,7 +244,8 @@ pub(crate) async fn create(layout: &Layout, directory: &Path, transport: Transpo
 /// Returns the index and the kind of the link for WireGuard, if it exists.
 pub(crate) async fn find_wireguard() -> Result<Option<(u32, WireGuardKind)>, String> {
     let found = list(&Netlink::open()?).await?.into_iter().find(|link| link.name == WIREGUARD_LINK);
-    Ok(found.map(|link| (link.index, if link.is_kernel_wireguard { WireGuardKind::Kernel } else { WireGuardKind::Tun })))
+    Ok(found
+        .map(|link| (link.index, if link.is_kernel_wireguard { WireGuardKind::Kernel } else { WireGuardKind::Tun })))
 }
 
 /// Creates the link for WireGuard in the kernel. If the kernel has no WireGuard, the caller has to create a TUN device.

@@ -33,7 +33,8 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub(crate) fn open(protocol: Protocol) -> io::Result<Self> {
-        let fd = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol))?;
+        let fd =
+            rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol))?;
         Ok(Self { fd, buffer: vec![0; 32 * 1024] })
     }
 

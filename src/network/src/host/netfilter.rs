@@ -125,14 +125,19 @@ pub(crate) fn list_udp_flows() -> io::Result<Vec<Flow>> {
     };
 
     let mut flows = Vec::new();
-    Socket::open(netlink::NETFILTER)?.request(header(IPCTNL_MSG_CT_GET, NLM_F_DUMP), &[], |entry| flows.extend(parse(entry)))?;
+    Socket::open(netlink::NETFILTER)?
+        .request(header(IPCTNL_MSG_CT_GET, NLM_F_DUMP), &[], |entry| flows.extend(parse(entry)))?;
     Ok(flows)
 }
 
 pub(crate) fn delete_flows(flows: &[Flow]) -> io::Result<()> {
     let mut socket = Socket::open(netlink::NETFILTER)?;
     flows.iter().try_for_each(|flow| {
-        socket.request(header(IPCTNL_MSG_CT_DELETE, NLM_F_ACK), &attribute(CTA_TUPLE_ORIG | NLA_F_NESTED, &flow.tuple), |_| {})
+        socket.request(
+            header(IPCTNL_MSG_CT_DELETE, NLM_F_ACK),
+            &attribute(CTA_TUPLE_ORIG | NLA_F_NESTED, &flow.tuple),
+            |_| {},
+        )
     })
 }
 

@@ -1,5 +1,5 @@
-//! Keeps the routes of a node: to the Pod subnets of the other nodes (its *peers*), directly, through VXLAN or through WireGuard, and for
-//! its own subnet and the cluster IPs.
+//! Keeps the routes of a node: to the Pod subnets of the other nodes (its *peers*), directly, through VXLAN or through
+//! WireGuard, and for its own subnet and the cluster IPs.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -162,7 +162,8 @@ impl Change {
 
 fn plan(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, NextHop>, existing: &[Route]) -> Vec<Change> {
     let node = &layout.node;
-    let uses_vxlan = |hop: &NextHop| matches!(hop, NextHop::Node(address) if node.force_vxlan || !uplink.network.contains(address));
+    let uses_vxlan =
+        |hop: &NextHop| matches!(hop, NextHop::Node(address) if node.force_vxlan || !uplink.network.contains(address));
 
     // A program of the host needs a route to a cluster IP before the nftables rules see its packet. If the host has no
     // such route, the Service range is routed to the bridge. An existing route is not overridden, so addresses in the
@@ -319,7 +320,11 @@ mod tests {
     fn peers_on_the_link_get_a_route_and_others_a_tunnel() {
         let mut layout = Layout::example();
         let uplink = Uplink { name: "eth0".to_owned(), network: cidr("10.0.0.0/24"), pod_mtu: 1450 };
-        let peers = [(cidr("10.42.1.0/24"), NextHop::Node([10, 0, 0, 2].into())), (cidr("10.42.2.0/24"), NextHop::Node([10, 0, 1, 2].into()))].into();
+        let peers = [
+            (cidr("10.42.1.0/24"), NextHop::Node([10, 0, 0, 2].into())),
+            (cidr("10.42.2.0/24"), NextHop::Node([10, 0, 1, 2].into())),
+        ]
+        .into();
         let existing = [route("10.42.3.0/24", VXLAN_LINK, true), route("10.42.4.0/24", "eth0", false)];
         let expected = [
             Change::ViaPeer(cidr("10.42.1.0/24"), [10, 0, 0, 2].into()),

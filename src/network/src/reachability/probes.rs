@@ -116,7 +116,6 @@ impl Probes {
             }
         }
 
-
         self.has_judged |= is_complete;
         self.has_judged.then_some(unreachable)
     }
@@ -145,7 +144,8 @@ mod tests {
 
         fn set_peers(&mut self, peers: u16, is_ready: impl Fn(u16) -> bool) {
             let subnet = "10.42.1.0/24".parse().expect("a range");
-            let target = |n| Target { subnet, server: SocketAddrV4::new([10, 42, 1, 1].into(), n), is_ready: is_ready(n) };
+            let target =
+                |n| Target { subnet, server: SocketAddrV4::new([10, 42, 1, 1].into(), n), is_ready: is_ready(n) };
             self.probes.set_targets((0..peers).map(|n| (format!("n{n}"), target(n))).collect());
         }
 

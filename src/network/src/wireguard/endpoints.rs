@@ -34,9 +34,14 @@ struct KnownPeer {
 enum State {
     Connected,
     /// Probes get no answers. A search begins at `until`, unless a packet arrives.
-    Silent { until: Instant },
+    Silent {
+        until: Instant,
+    },
     /// The candidate with the index `next` is tried at `until`, unless a packet arrives.
-    Searching { next: usize, until: Instant },
+    Searching {
+        next: usize,
+        until: Instant,
+    },
 }
 
 impl KnownPeer {

@@ -184,7 +184,8 @@ mod tests {
     /// The C compiler, which the build needs anyway, compares the constants with the headers of this machine.
     #[test]
     fn the_constants_are_those_of_the_kernel() {
-        let mut source = "#include <netinet/in.h>\n#include <linux/genetlink.h>\n#include <linux/wireguard.h>\n".to_owned();
+        let mut source =
+            "#include <netinet/in.h>\n#include <linux/genetlink.h>\n#include <linux/wireguard.h>\n".to_owned();
         let sizes = [("sizeof(struct sockaddr_in)", 16), ("sizeof(struct genlmsghdr)", 4), ("WG_KEY_LEN", 32)];
         for (name, value) in list_constants().into_iter().chain(sizes) {
             source += &format!("_Static_assert({name} == {value}, \"{name}\");\n");
@@ -206,7 +207,9 @@ mod tests {
             (Change::Remove, format!("3400 0880  3000 0080  {key}  0800 0300 01000000")),
             (
                 Change::Endpoint("192.0.2.1:51820".parse().expect("an address")),
-                format!("4800 0880  4400 0080  {key}  0800 0300 04000000  1400 0400 0200 ca6c c0000201 0000000000000000"),
+                format!(
+                    "4800 0880  4400 0080  {key}  0800 0300 04000000  1400 0400 0200 ca6c c0000201 0000000000000000"
+                ),
             ),
             (
                 Change::Subnets(vec!["10.42.1.0/24".parse().expect("a range")]),
@@ -229,6 +232,15 @@ mod tests {
 
         let expected = Status { endpoint: Some(endpoint.into()), received_bytes: 148 };
         assert_eq!(decode(&message.concat()).collect::<Vec<_>>(), [(KEY, expected)]);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn no_dump_causes_a_panic(peer: Vec<u8>, endpoint: Vec<u8>) {
+            let message = nest(WGDEVICE_A_PEERS, &[nest(0, &[peer])]);
+            proptest::prop_assert!(decode(&message).count() <= 1);
+            proptest::prop_assert!(decode_endpoint(&endpoint).is_none() || endpoint.len() >= 8);
+        }
     }
 
     /// Every kernel has the family `nlctrl`, by which the others are found.

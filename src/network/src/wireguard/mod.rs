@@ -134,6 +134,7 @@ impl WireGuard {
             self.close().await;
             self.device = Some(self.open(layout).await?);
         }
+        // Write the peers even if the link does not come up, so that no removed key stays.
         let raised = links::raise_wireguard(layout, uplink).await;
 
         let Some((device, _)) = &mut self.device else { return raised };

@@ -264,7 +264,8 @@ mod tests {
     }
 
     fn packet(from: u8, to: u8, length: u16) -> Vec<u8> {
-        let mut packet = [&[0x45, 0][..], &length.to_be_bytes(), &[0; 8], &[10, 42, from, 2], &[10, 42, to, 2]].concat();
+        let mut packet =
+            [&[0x45, 0][..], &length.to_be_bytes(), &[0; 8], &[10, 42, from, 2], &[10, 42, to, 2]].concat();
         packet.resize(length.into(), b'x');
         packet
     }

@@ -1,9 +1,9 @@
 //! [`UnchangedHeartbeats`]: recognises heartbeats that change nothing, without parsing any object.
 //!
-//! What a heartbeat changes depends on its body, on two of its headers, on its origin, and on three stored records: that of the
-//! cluster, that of the *node token* (the credential of the node's agent), and the Node. Suppose that an earlier
-//! heartbeat with the same body, headers and origin has changed nothing, and the records still have the same revisions. Then
-//! the new heartbeat changes nothing either, and its token is still valid.
+//! What a heartbeat changes depends on its body, on two of its headers, on its origin, and on three stored records:
+//! that of the cluster, that of the *node token* (the credential of the node's agent), and the Node. Suppose that an
+//! earlier heartbeat with the same body, headers and origin has changed nothing, and the records still have the same
+//! revisions. Then the new heartbeat changes nothing either, and its token is still valid.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hash, Hasher};
@@ -93,7 +93,8 @@ impl UnchangedHeartbeats {
         body: &Map<String, Value>,
     ) -> Result<(), ReadError> {
         let cluster = agent.entry.cluster.id.as_str();
-        let Some((digest, body)) = token::presented(headers, NODE_TOKEN_HEADER).zip(self.hash(headers, origin, body)) else {
+        let Some((digest, body)) = token::presented(headers, NODE_TOKEN_HEADER).zip(self.hash(headers, origin, body))
+        else {
             return Ok(());
         };
         let Some(token) = internal(cluster, "nodetokens", digest.as_str()) else { return Ok(()) };

@@ -75,7 +75,9 @@ impl Quilt {
                 };
 
                 match verb {
-                    AgentVerb::Network => agent::network::get(&self.agents, call, cluster, node, query, wait_secs).await,
+                    AgentVerb::Network => {
+                        agent::network::get(&self.agents, call, cluster, node, query, wait_secs).await
+                    }
                     AgentVerb::Revisions => {
                         agent::objects::list_revisions(&self.agents, call, cluster, node, wait_secs).await
                     }

@@ -109,7 +109,8 @@ fn check_keys(view: &View, cluster: &str) -> Result<(), Problem> {
     let count = keyless.len();
     keyless.truncate(NAMES_MAX);
     let message = format!("nodes have no key for WireGuard ({count}): {}", keyless.join(", "));
-    Err(refuse::with(Code::Conflict, message).hint("upgrade and start their agents, or delete these nodes; kubelets have no keys"))
+    Err(refuse::with(Code::Conflict, message)
+        .hint("upgrade and start their agents, or delete these nodes; kubelets have no keys"))
 }
 
 fn parse_pod_cidr(text: &str) -> Result<Ipv4Block, Problem> {

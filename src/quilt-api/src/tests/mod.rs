@@ -22,6 +22,7 @@ mod network;
 mod nodes;
 mod objects;
 mod own_tenant;
+mod peering;
 mod pod_tokens;
 mod races;
 mod refusals;

@@ -51,6 +51,7 @@ const COPIED_SETTINGS = [
   'node_timeout_secs',
   'placement_grace_secs',
   'pod_toleration_secs',
+  'wireguard',
 ];
 
 /** @param {Restore} restore */

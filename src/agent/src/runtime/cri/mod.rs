@@ -42,8 +42,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::future::{BoxFuture, FutureExt};
-use quilt_api_types::network::Peering;
 use quilt_api_types::agents::{NodeFeatures, NodeImage, RuntimeHandler};
+use quilt_api_types::network::Peering;
 use quilt_values::well_known::RESIZE_FEATURE;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;

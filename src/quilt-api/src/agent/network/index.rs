@@ -128,11 +128,13 @@ impl Network {
         let changes = Changes { of_cluster: self.changed.subscribe(), of_node: own.changed.subscribe(), follower };
 
         let journals = [&self.nodes, &self.services.journal, &own.journal];
-        // The tag is salted with the node's uid, its zone and the settings of DNS and of the cluster. So an agent gets the whole document if
-        // one of them has changed since its last poll. The uid changes when the agent registers again as a new node.
+        // The tag is salted with the node's uid, its zone and the settings of DNS and of the cluster. So an agent gets
+        // the whole document if one of them has changed since its last poll. The uid changes when the agent registers
+        // again as a new node.
         let zone = self.zones.get(node).map_or("", String::as_str);
         let settings = &self.settings;
-        let salt = hash(&format!("{}{zone}{settings}", agent.node.uid())) ^ self.dns.as_ref().map_or(0, |(_, hash)| *hash);
+        let salt =
+            hash(&format!("{}{zone}{settings}", agent.node.uid())) ^ self.dns.as_ref().map_or(0, |(_, hash)| *hash);
         let zone = if zone.is_empty() { String::new() } else { format!(r#""zone":{},"#, Value::from(zone)) };
         let tag = format!("\"{}\"", journals.map(|journal| format!("{:x}", journal.digest() ^ salt)).join("-"));
         if is_known(headers, &tag) {

@@ -101,9 +101,12 @@ pub(super) static GROUP: Group = Group {
         Path {
             template: "/api/admin/clusters/{cluster}",
             route: |[cluster, ..]| Route::AdminCluster { cluster },
-            operations: &[patch::<ClusterSettings>("setCluster", "Change the timeouts for silent nodes, or switch WireGuard")
-                .refuses(&[Code::Conflict])
-                .answers::<Cluster>(200)],
+            operations: &[patch::<ClusterSettings>(
+                "setCluster",
+                "Change the timeouts for silent nodes, or switch WireGuard",
+            )
+            .refuses(&[Code::Conflict])
+            .answers::<Cluster>(200)],
         },
         Path {
             template: "/api/admin/clusters/{cluster}/token-keys",
