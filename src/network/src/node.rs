@@ -349,7 +349,10 @@ impl NetworkTask {
                 let has_moved = |(name, old): (&String, &Option<NodeRoute>)| {
                     ignore_readiness(old.as_ref()) != ignore_readiness(cluster.nodes.get(name).and_then(Option::as_ref))
                 };
-                if had_wireguard != cluster.wireguard || replaced.nodes.iter().any(has_moved) {
+                if had_wireguard != cluster.wireguard {
+                    self.table_handle = None;
+                    self.routes = None;
+                } else if replaced.nodes.iter().any(has_moved) {
                     self.routes = None;
                 }
             }

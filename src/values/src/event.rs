@@ -94,10 +94,11 @@ pub const REASONS_OF_NODES: [&str; 47] = [
     "DiskAlmostFull",
 ];
 
-/// This and `DUPLICATE_NODE` are the reasons of the Events that a control-plane replica derives from the heartbeats of
-/// a Node.
+/// This and the next two are the reasons of the Events that a control-plane replica derives from the heartbeats of a
+/// Node.
 pub const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 pub const DUPLICATE_NODE: &str = "DuplicateNode";
+pub const PEERS_UNREACHABLE: &str = "PeersUnreachable";
 
 impl PendingEvent {
     /// Converts a warning about a Node that a control-plane replica has sent to the Raft leader. The warning arrives as
@@ -105,7 +106,8 @@ impl PendingEvent {
     #[must_use]
     pub fn about_node(event: &PodEvent) -> Option<Self> {
         let PodEvent { message, name, namespace, reason, uid, .. } = event;
-        let reason = [NETWORK_UNAVAILABLE, DUPLICATE_NODE].into_iter().find(|known| known == reason)?;
+        let reason =
+            [NETWORK_UNAVAILABLE, DUPLICATE_NODE, PEERS_UNREACHABLE].into_iter().find(|known| known == reason)?;
         let regarding = ObjectReference { kind: "Node".into(), ..ObjectReference::pod(namespace, name, uid) };
         Some(Self { regarding, kind: EventType::Warning, reason, message: message.clone() })
     }

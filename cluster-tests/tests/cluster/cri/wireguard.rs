@@ -66,7 +66,8 @@ const WITHOUT_WIREGUARD: Step = (
     "without WireGuard, each node names the nodes of the other sites",
     "await misses 1 'host-2, host-3, host-4: *switch WireGuard on*'
     await misses 2 'host-1, host-3: *'
-    kubectl events --for node/host-2 | grep PeersUnreachable
+    has_event() { kubectl get events -A --field-selector reason=PeersUnreachable | grep node/host-2; }
+    await has_event
     answers 2 4; not answers 2 3",
 );
 

@@ -17,13 +17,13 @@ use quilt_kube_api::store::leader::request_leader;
 use quilt_kube_api::write::admission::Part;
 use quilt_proto::leader_service::{EventsRequest, NodeName, PodEvent};
 use quilt_raft::{Feature, View};
-use quilt_values::event::{DUPLICATE_NODE, NETWORK_UNAVAILABLE};
+use quilt_values::event::{DUPLICATE_NODE, NETWORK_UNAVAILABLE, PEERS_UNREACHABLE};
 use quilt_values::{condition, field, well_known};
 use serde_json::{Map, Value};
 
 use super::AgentState;
 use super::heartbeat_batcher::{Beat, Outcome};
-use super::peering::{self, NO_KEY, Origin, PEERS_UNREACHABLE, PeeringReport};
+use super::peering::{self, NO_KEY, Origin, PeeringReport};
 use crate::openapi::route::Route;
 use crate::request::call::Call;
 use crate::request::fields;

@@ -15,24 +15,23 @@ use quilt_kube_api::store::StoredObject;
 use quilt_kube_api::store::cidr::routable;
 use quilt_kube_api::store::directory::Cluster;
 use quilt_raft::Feature;
+use quilt_values::event::PEERS_UNREACHABLE;
 use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use crate::request::call::Call;
-use crate::request::fields::{check_length, in_range};
+use crate::request::fields::in_range;
 use crate::request::peering::{self as stored, ANNOTATION, StoredPeering};
 use crate::resources::view::node as view;
 use crate::response::refuse::{self, clip};
 
-/// The type of the condition that names the unreachable peers, and the reason of its Event.
-pub(super) const PEERS_UNREACHABLE: &str = "PeersUnreachable";
 /// The network problem of a node that has Pods but no key, in a cluster with WireGuard.
 pub(super) const NO_KEY: &str = "the cluster uses WireGuard, which this agent does not support, so no other node reaches \
     its Pods: upgrade the agent, or switch WireGuard off";
 /// Several addresses are kept, so that a node whose router uses them in turn does not change with every heartbeat.
 const OBSERVED_MAX: usize = 3;
 const KEY_BYTES: usize = 32;
-const NAME_CHARACTERS_MAX: usize = 253;
+const NAME_BYTES_MAX: usize = 253;
 
 /// Where a heartbeat comes from.
 #[derive(Clone, Copy, Debug, Hash)]
@@ -67,7 +66,14 @@ pub(super) fn check(peering: &Peering) -> Result<(), Problem> {
         let message = format!("peering.unreachable.names must have {expected}, since the count is {count}");
         return Err(refuse::invalid("peering.unreachable.names", message, &[&expected], names.len()));
     }
-    names.iter().try_for_each(|name| check_length("peering.unreachable.names", name, NAME_CHARACTERS_MAX))
+
+    // The names become part of a condition's message.
+    let is_name = |name: &str| (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control);
+    if let Some(name) = names.iter().find(|name| !is_name(name)) {
+        let message = "peering.unreachable.names must have the names of Nodes";
+        return Err(refuse::invalid("peering.unreachable.names", message, &["the name of a Node"], clip(name)));
+    }
+    Ok(())
 }
 
 /// The part of a heartbeat that this module stores.

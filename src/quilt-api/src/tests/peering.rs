@@ -208,6 +208,7 @@ async fn invalid_reports_are_refused() {
         ("unreachable", json!({"count": 1, "names": []})),
         ("unreachable", json!({"count": 99, "names": vec!["a"; 11]})),
         ("unreachable", json!({"count": 1, "names": ["a".repeat(254)]})),
+        ("unreachable", json!({"count": 1, "names": ["a\nb"]})),
     ] {
         let mut body = heartbeat(&Value::Null);
         body["peering"][field] = value;
