@@ -3,8 +3,9 @@
 //! The first heartbeat also describes the node, which may have changed since the agent last ran. So does the first
 //! heartbeat after a replica has failed to respond: the control plane may have been restored meanwhile from a backup
 //! with an older description. The node is also described again when its runtime's version, its devices or its images
-//! change. Other heartbeats have only the node's state, the ID of its host, any problem of its network, its key for WireGuard, its unreachable peers, its pressure
-//! conditions and its measured usage. A change of the state or the pressure is sent at once.
+//! change. Other heartbeats have only the node's state, the ID of its host, any problem of its network, its key for
+//! WireGuard, its unreachable peers, its pressure conditions and its measured usage. A change of the state or the
+//! pressure is sent at once.
 
 pub(crate) mod host;
 mod restart;
