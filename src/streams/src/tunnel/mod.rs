@@ -15,6 +15,7 @@ mod tests;
 
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -22,11 +23,12 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::FutureExt;
 use h2::client::SendRequest;
+use h2::{RecvStream, SendStream};
 use http::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE};
 use http::{HeaderName, Request, Response};
 use ring::rand::{SystemRandom, generate};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use self::socket::Socket;
 pub use self::stream::Stream;
@@ -43,6 +45,8 @@ const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = STREAMS_MAX * STREAM_WINDOW_BYTES;
 /// The memory that a burst of small frames may take before the streams have collected them.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
+/// The most requests for streams that a node has not answered. Further ones wait.
+const UNANSWERED_MAX: usize = 32;
 const HEADER_BYTES_MAX: u32 = 1 << 10;
 /// How long a replica lets the node read the last bytes of a dropped stream. It is short, because the node is a tenant's.
 const REPLICA_LINGER: Duration = Duration::from_secs(30);
@@ -69,6 +73,8 @@ type Sender = SendRequest<Bytes>;
 pub struct Tunnel {
     /// Asks the future that carries the tunnel for a sender of HTTP/2 requests.
     requests: mpsc::UnboundedSender<oneshot::Sender<Sender>>,
+    /// Has a permit for each request that the node may leave unanswered.
+    unanswered: Arc<Semaphore>,
 }
 
 impl Tunnel {
@@ -90,7 +96,7 @@ impl Tunnel {
             // The box keeps the state of HTTP/2 out of the future of a tunnel that is never used.
             Box::pin(carry_streams(socket, first, received)).await
         };
-        (Self { requests }, carry)
+        (Self { requests, unanswered: Arc::new(Semaphore::new(UNANSWERED_MAX)) }, carry)
     }
 
     /// Opens a stream, and waits until the node has accepted it. `claim` is kept for as long as the stream takes memory.
@@ -98,6 +104,21 @@ impl Tunnel {
     /// # Errors
     /// The tunnel has ended, or the node has refused the stream.
     pub async fn open(&self, claim: impl Send + 'static) -> io::Result<Stream> {
+        let permit = Arc::clone(&self.unanswered).acquire_owned().await.map_err(io::Error::other)?;
+
+        // HTTP/2 keeps a cancelled request until the node reads it, which a node need never do. So a task keeps the permit
+        // also if the caller gives up.
+        let tunnel = self.clone();
+        let requested = tokio::spawn(async move {
+            let _permit = permit;
+            tunnel.request_stream().await
+        });
+
+        let (from_node, to_node) = requested.await??;
+        Ok(Stream::start(from_node, to_node, REPLICA_LINGER, claim))
+    }
+
+    async fn request_stream(&self) -> io::Result<(RecvStream, SendStream<Bytes>)> {
         let ended = || io::Error::new(io::ErrorKind::NotConnected, "the tunnel has ended");
         let (reply, replied) = oneshot::channel();
         self.requests.send(reply).map_err(|_| ended())?;
@@ -111,7 +132,7 @@ impl Tunnel {
             return Err(io::Error::other(format!("the node has refused the stream with {}", response.status())));
         }
 
-        Ok(Stream::start(response.into_body(), to_node, REPLICA_LINGER, claim))
+        Ok((response.into_body(), to_node))
     }
 }
 

@@ -127,6 +127,28 @@ async fn a_node_cannot_keep_the_claim_of_a_dropped_stream() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn cancelled_requests_do_not_pile_up_for_a_node_that_reads_nothing() {
+    let (io, node) = duplex(256);
+    let (tunnel, carry) = Tunnel::accept(io);
+    tokio::spawn(carry);
+    for _ in 0..1_000 {
+        timeout(Duration::from_millis(10), tunnel.open(())).await.expect_err("no answer");
+    }
+
+    let mut queued = Vec::new();
+    let mut node = Socket::of_node(node).await;
+    timeout(Duration::from_secs(1), node.read_to_end(&mut queued)).await.expect_err("the tunnel is open");
+    assert!(queued.len() <= 32 * UNANSWERED_MAX, "{} bytes", queued.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_of_requests_gets_all_its_streams() {
+    let pair = Pair::connect();
+    let requests = (0..10 * UNANSWERED_MAX).map(|_| pair.tunnel.open(()));
+    futures::future::try_join_all(requests).await.expect("streams");
+}
+
+#[tokio::test(start_paused = true)]
 async fn pings_keep_an_idle_tunnel_open_before_and_after_its_first_stream() {
     let mut pair = Pair::connect();
     for _ in 0..2 {
