@@ -4,15 +4,17 @@
 //! byte. After [`OPEN`], the connection carries the bytes of the stream.
 
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quilt_proto::ReplicaId;
 use quilt_raft::{RelayStream, Replica};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest, copy_bidirectional_with_sizes};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{NoStream, NodeId, Tunnels};
+use super::{NoStream, NodeId, Transport, Tunnels};
 
 const OPEN: u8 = 0;
 const NO_TUNNEL: u8 = 1;
@@ -74,14 +76,53 @@ async fn answer(tunnels: &Tunnels, mut peer: RelayStream) -> io::Result<()> {
     peer.write_u8(answer).await?;
     peer.flush().await?;
 
-    if let Ok(mut stream) = opened {
-        copy_bidirectional_with_sizes(&mut peer, &mut stream, BUFFER_BYTES, BUFFER_BYTES).await?;
+    let Ok(stream) = opened else { return Ok(()) };
+    let socket = peer.get_ref().0.as_fd().try_clone_to_owned()?;
+    carry(peer, socket, stream).await
+}
+
+/// Copies in both directions, until both have ended or the `socket` of the peer has failed. Copying alone does not notice
+/// that the peer is gone while it waits for the node, and a node need neither read nor close a stream.
+async fn carry(mut peer: impl Transport, socket: OwnedFd, mut stream: impl Transport) -> io::Result<()> {
+    let socket = TcpStream::from_std(socket.into())?;
+    tokio::select! {
+        biased;
+        copied = copy_bidirectional_with_sizes(&mut peer, &mut stream, BUFFER_BYTES, BUFFER_BYTES) => copied.map(drop),
+        _failed = socket.ready(Interest::ERROR) => Err(io::ErrorKind::ConnectionReset.into()),
     }
-    Ok(())
 }
 
 async fn read_text(peer: &mut RelayStream) -> io::Result<String> {
     let mut bytes = vec![0; peer.read_u8().await?.into()];
     peer.read_exact(&mut bytes).await?;
     String::from_utf8(bytes).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_cannot_keep_the_stream_of_a_peer_that_is_gone() -> io::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let mut peer = TcpStream::connect(listener.local_addr()?).await?;
+        let (accepted, _) = listener.accept().await?;
+        let socket = accepted.as_fd().try_clone_to_owned()?;
+        let (stream, mut node) = duplex(64);
+        let carried = tokio::spawn(carry(accepted, socket, stream));
+
+        // After the end of one direction, the other still works.
+        peer.shutdown().await?;
+        assert_eq!(node.read(&mut [0]).await?, 0);
+        node.write_u8(7).await?;
+        assert_eq!(peer.peek(&mut [0]).await?, 1);
+
+        // With its unread byte, the peer resets the connection at once. Otherwise it would at a keep-alive probe.
+        drop(peer);
+        assert!(timeout(Duration::from_secs(30), carried).await??.is_err());
+        Ok(())
+    }
 }
