@@ -27,7 +27,7 @@ mod routes;
 mod tunnels;
 pub mod webhook;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -55,6 +55,12 @@ use self::tunnels::Tunnels;
 /// The addresses of clouds' metadata services that are not link-local. They serve the credentials of the machine.
 const METADATA: [Ipv4Addr; 3] =
     [Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(192, 0, 0, 192)];
+/// The same in IPv6: those of EC2, of EKS' Pod Identity, and of Google Cloud.
+const METADATA_V6: [Ipv6Addr; 3] = [
+    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23),
+    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
+];
 
 /// The state that the outgoing requests of one replica share.
 pub(crate) struct Outbound {
@@ -109,7 +115,7 @@ fn may_connect(address: IpAddr, may_be_local: bool) -> bool {
         IpAddr::V4(address) => {
             address.is_link_local() || address.is_broadcast() || address.octets()[0] == 0 || METADATA.contains(&address)
         }
-        IpAddr::V6(address) => address.is_unicast_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local() || METADATA_V6.contains(&address),
     };
 
     !(address.is_unspecified() || address.is_multicast() || is_special) && (may_be_local || !address.is_loopback())
@@ -199,6 +205,7 @@ mod tests {
             "fe80::1",
             "ff02::1",
             "168.63.129.16",
+            "fd00:ec2::254",
         ] {
             assert!(!may(never, true), "{never}");
         }
