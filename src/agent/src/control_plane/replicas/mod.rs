@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use quilt_api_types::agents::PASSTHROUGH_HEADER;
-use reqwest::Client;
+use reqwest::{Client, Url};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -273,6 +273,7 @@ impl Replicas {
     /// Probes a replica, and returns whether it is ready. Any status below 500 counts as ready, because a proxy in
     /// front of the replica may not pass `/readyz` on.
     async fn probe(&self, replica: &Arc<Replica>) -> Result<bool, reqwest::Error> {
+        let proxy = Url::parse(&replica.url).ok().and_then(|url| PROXY.describe(&url));
         let mut response = match self.send_probe(replica).await {
             Ok(response) => response,
             // A timeout during a download from this replica is no failure, because the answer may be queued behind the
@@ -281,14 +282,13 @@ impl Replicas {
                 return Ok(replica.health() != Health::Failed);
             }
             Err(error) => {
-                let proxy = error.url().and_then(|url| PROXY.describe(url));
+                error.url().inspect(|url| PROXY.note_failure(url, proxy.is_some()));
                 let way = proxy.map(|proxy| format!(" (through the proxy {proxy} of HTTPS_PROXY)")).unwrap_or_default();
                 replica.mark_failed(&format!("{}{way}", root_cause(&error)));
-                error.url().inspect(|url| PROXY.note_failure(url));
                 return Err(error);
             }
         };
-        PROXY.note_success(response.url());
+        PROXY.note_success(response.url(), response.remote_addr());
 
         // The error page of a proxy lacks the header, and says nothing about the replicas behind it.
         let is_proxied = response.headers().contains_key(PASSTHROUGH_HEADER);

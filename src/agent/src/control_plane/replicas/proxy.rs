@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
 use http::Uri;
@@ -22,6 +22,7 @@ pub(super) static PROXY: LazyLock<EnvironmentProxy> = LazyLock::new(|| Environme
 
 /// A URL that `NO_PROXY` names only with `*`.
 const ANY_URL: &str = "https://quilt.invalid";
+const HTTP_PORT: u16 = 80;
 
 /// How a replica is reached for which the environment names the proxy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,11 +71,19 @@ impl EnvironmentProxy {
         matches!(way, Way::TryProxy | Way::Proxy).then_some(proxy)
     }
 
-    /// Records that the replica at `url` has answered.
-    pub(super) fn note_success(&self, url: &Url) {
+    /// Records that the replica at `url` has answered on a connection to `peer`. That connection may be older than the last
+    /// switch, so its port tells which way has worked.
+    pub(super) fn note_success(&self, url: &Url, peer: Option<SocketAddr>) {
+        let Some(proxy) = self.find_named(url) else { return };
+        let proxy_port = proxy.uri().port_u16().unwrap_or(HTTP_PORT);
+        let was_proxied = match peer {
+            Some(peer) if url.port_or_known_default() != Some(proxy_port) => peer.port() == proxy_port,
+            _ => self.choose(url).is_some(),
+        };
+
         self.change_way(url, |way| match way {
-            Way::TryProxy => Way::Proxy,
-            Way::TryDirect => {
+            _ if was_proxied => Way::Proxy,
+            Way::TryProxy | Way::TryDirect => {
                 warn!(replica = url.authority(), "the replica was reached without HTTPS_PROXY: add it to NO_PROXY");
                 Way::Direct
             }
@@ -82,12 +91,12 @@ impl EnvironmentProxy {
         });
     }
 
-    /// Records that the replica at `url` has not answered.
-    pub(super) fn note_failure(&self, url: &Url) {
+    /// Records that the replica at `url` has not answered. Several attempts that fail in the same way switch only once.
+    pub(super) fn note_failure(&self, url: &Url, was_proxied: bool) {
         self.change_way(url, |way| match way {
-            Way::TryProxy => Way::TryDirect,
-            Way::TryDirect | Way::Direct => Way::TryProxy,
-            Way::Proxy => Way::Proxy,
+            Way::TryProxy if was_proxied => Way::TryDirect,
+            Way::TryDirect | Way::Direct if !was_proxied => Way::TryProxy,
+            known => known,
         });
     }
 
@@ -174,14 +183,43 @@ mod tests {
             let proxy = create_proxy("http://proxy:3128");
             let note = |outcome| {
                 if outcome == '+' {
-                    proxy.note_success(&url);
+                    proxy.note_success(&url, None);
                 } else {
-                    proxy.note_failure(&url);
+                    proxy.note_failure(&url, proxy.choose(&url).is_some());
                 }
                 if proxy.choose(&url).is_some() { 'p' } else { 'd' }
             };
 
             assert_eq!(outcomes.chars().map(note).collect::<String>(), ways, "{outcomes}");
+        }
+    }
+
+    /// A probe times out while its replica is busy, and the next one gets its answer on the same connection.
+    #[test]
+    fn an_answer_on_an_older_connection_counts_for_the_way_of_that_connection() {
+        let url = Url::parse("https://api.example.com").expect("a URL");
+        let peer = |port| Some(SocketAddr::from(([192, 0, 2, 1], port)));
+
+        let proxy = create_proxy("http://proxy:3128");
+        proxy.note_failure(&url, true);
+        proxy.note_success(&url, peer(443));
+        proxy.note_failure(&url, false);
+        proxy.note_success(&url, peer(443));
+        assert!(proxy.choose(&url).is_none());
+
+        let proxy = create_proxy("http://proxy:3128");
+        proxy.note_failure(&url, true);
+        proxy.note_success(&url, peer(3128));
+        assert!(proxy.choose(&url).is_some());
+    }
+
+    #[test]
+    fn probes_that_fail_together_switch_the_way_once() {
+        let url = Url::parse("https://api.example.com").expect("a URL");
+        let proxy = create_proxy("http://proxy:3128");
+        for _ in 0..2 {
+            proxy.note_failure(&url, true);
+            assert!(proxy.choose(&url).is_none());
         }
     }
 }
