@@ -194,7 +194,14 @@ fn build_event(replica: u64, AddOnState { name, state, message, .. }: &AddOnStat
         Outcome::Skipped => (EventType::Normal, "SkippedManifest", "skips"),
         Outcome::Failed => (EventType::Warning, "ApplyManifestFailed", "cannot apply"),
     };
-    let separator = if message.is_empty() { "" } else { ": " };
+
+    // An error or a warning can quote a part of a Secret, and many who may read Events may not read Secrets.
+    let detail = match state {
+        _ if message.is_empty() => String::new(),
+        Outcome::Skipped => format!(": {message}"),
+        Outcome::Applied => ", with warnings: see quiltd addon list".to_owned(),
+        Outcome::Failed => ": quiltd addon list says why".to_owned(),
+    };
 
     // The name of the Event begins with that of the object, and has to fit into the path of a URL.
     let object = name.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '.', "-");
@@ -203,7 +210,7 @@ fn build_event(replica: u64, AddOnState { name, state, message, .. }: &AddOnStat
         kind: "Addon".into(),
         ..ObjectReference::pod("kube-system", object.trim_start_matches(['-', '.']), "")
     };
-    PendingEvent { regarding, kind, reason, message: format!("replica {replica} {verb} {name}{separator}{message}") }
+    PendingEvent { regarding, kind, reason, message: format!("replica {replica} {verb} {name}{detail}") }
 }
 
 #[cfg(test)]
@@ -225,16 +232,24 @@ mod tests {
     }
 
     #[test]
-    fn only_news_are_events() {
+    fn only_news_are_events_and_they_quote_no_manifest() {
         let applied = |version, message| describe("team/a.yaml", Outcome::Applied, version, message);
         let failed = |message| describe("team/a.yaml", Outcome::Failed, "1", message);
 
         for (before, now, expected) in [
             (vec![], applied("1", ""), Some("replica 2 has applied team/a.yaml")),
             (vec![applied("1", "a warning")], applied("1", ""), None),
-            (vec![applied("1", "")], applied("2", "a warning"), Some("replica 2 has applied team/a.yaml: a warning")),
+            (
+                vec![applied("1", "")],
+                applied("2", "a warning"),
+                Some("replica 2 has applied team/a.yaml, with warnings: see quiltd addon list"),
+            ),
             (vec![failed("first")], failed("first"), None),
-            (vec![failed("first")], failed("second"), Some("replica 2 cannot apply team/a.yaml: second")),
+            (
+                vec![failed("first")],
+                failed("second"),
+                Some("replica 2 cannot apply team/a.yaml: quiltd addon list says why"),
+            ),
         ] {
             let events = list_events(&before, &report(2, &[now]));
             assert_eq!(events.first().map(|event| event.message.as_str()), expected);
