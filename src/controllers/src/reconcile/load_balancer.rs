@@ -64,20 +64,24 @@ impl Carrier<'_> {
     }
 }
 
-/// The Services that hold each port, each with its nodes. A port has several holders only in different pools.
+/// The Services that hold each port, by their pool. A Service without a pool holds the port in all pools.
 #[derive(Default)]
-struct Holders<'a>(BTreeMap<Port, Vec<(NodeChoice<'a>, &'a Object)>>);
+struct Holders<'a>(BTreeMap<Port, BTreeMap<Option<&'a str>, &'a Object>>);
 
 impl<'a> Holders<'a> {
     fn add(&mut self, ports: &BTreeSet<Port>, choice: NodeChoice<'a>, service: &'a Object) {
         for port in ports {
-            self.0.entry(port.clone()).or_default().push((choice, service));
+            self.0.entry(port.clone()).or_default().entry(choice.pool()).or_insert(service);
         }
     }
 
     /// Names the Service that holds the port on some of the chosen nodes.
     fn find(&self, port: &Port, choice: NodeChoice<'a>) -> Option<String> {
-        let (_, holder) = self.0.get(port)?.iter().find(|(other, _)| choice.overlaps(*other))?;
+        let pools = self.0.get(port)?;
+        let holder = match choice.pool() {
+            None => pools.values().next()?,
+            pool => pools.get(&None).or_else(|| pools.get(&pool))?,
+        };
         Some(format!("Service {}/{}", holder.namespace(), holder.name()))
     }
 }

@@ -44,9 +44,9 @@ impl<'a> NodeChoice<'a> {
         is_chosen && !node.labels.contains_key(EXCLUDED)
     }
 
-    /// Whether a node could be in both choices. If not, two Services can have the same port.
-    pub(super) fn overlaps(self, other: Self) -> bool {
-        !matches!((self, other), (Self::Pool(one), Self::Pool(two)) if one != two)
+    /// Different pools share no node, so their Services can have the same port.
+    pub(super) const fn pool(self) -> Option<&'a str> {
+        if let Self::Pool(pool) = self { Some(pool) } else { None }
     }
 
     /// Returns the message for a Service none of whose nodes is ready.
