@@ -143,6 +143,14 @@ pub(super) const MOVED: &str = r#"old get pvc kept-db-0; [ -z "$(old get pods -o
     [ "$(new exec deployment/blog -- sh -c 'stat -c "%n %u:%g %a %s" /posts/*')" = '/posts/first 7:8 640 1988895' ]
     new get pods -o wide | grep -F ' 10.42.0.'; new get service blog | grep -F ' 10.43.'"#;
 
+/// Takes the right to run commands in Pods away from the user of the old cluster.
+const WITHOUT_EXEC: &str = r#"old create clusterrole all --verb get,list,watch --resource '*.*'
+    old create role mover --verb create,patch,delete --resource pods
+    old create clusterrolebinding all --clusterrole all --user mover; old create rolebinding mover --role mover --user mover
+    old config view --raw -o json | jq '.users[0].user.as = "mover"' > mover.yaml
+    refused 1 'cannot run tar' quiltd migrate namespace blog --from mover.yaml --ignore helm-chart,cluster-object --yes
+    [ "$(old get deployment blog -o jsonpath={.spec.replicas})" = 1 ]"#;
+
 /// Kills the move once in each of its steps. Each run resumes the former.
 const KILLS: &str = r#"for last in '*--context*apply*--dry-run=none*' '*--kubeconfig*wait pods*' '*patch Deployment*' '* -xf -' \
         '*patch ClusterRoleBinding*'; do
@@ -176,6 +184,7 @@ END
     kill_move '*--context*wait pods*' nightly
     in_new exec "$(in_new get pods -o name)" -- sh -c ': > /data/foreign'
     refused 5 'is not empty in the new cluster' "${move[@]}"
+    in_new get pv "$(in_new get pvc reports -o jsonpath={.spec.volumeName})" | grep -w Retain
     ssh -n 10.0.0.1 'rm /var/lib/disk/quilt-volumes/*/foreign'
     [ "$(in_old get cronjob report -o jsonpath={.spec.suspend})" = false ]
 
@@ -216,6 +225,7 @@ async fn moves_resume_and_certificates_renew_in_the_long_form() -> Result<()> {
         Follow(CERTIFICATES, "#enable-the-add-on..ask-for-a-certificate"),
         Follow(CERTIFICATES, "#use-another-ca.."),
         Check("a namespace with a finding does not move", REMEDIES),
+        Check("a copy that cannot work stops nothing", WITHOUT_EXEC),
         Check("the move can be killed in each step", KILLS),
         Check("the move resumes", "quiltd migrate namespace blog --from k3s.yaml --ignore helm-chart --yes"),
         Check("nothing is lost", MOVED),

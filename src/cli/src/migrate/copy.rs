@@ -1,5 +1,6 @@
 //! Copies the files of claims, with one Pod for each claim in each cluster and tar between them.
 
+use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -7,8 +8,10 @@ use anyhow::{Context, Result, ensure};
 use quilt_host::exit::{Failure, Hinted, hinted};
 use quilt_host::{output, secret};
 use quilt_values::field;
+use quilt_values::size::format_size;
 use serde_json::{Value, json};
 
+use super::checks::SPACE;
 use super::export::is_provisioned;
 use super::inventory::{CLAIM, Inventory, Object};
 use super::kubectl::Cluster;
@@ -56,9 +59,43 @@ pub(super) fn start_pods(cluster: &Cluster, pods: &[&Object], timeout: Duration)
     result.map(drop).hint(format!("the reason is in that cluster's Events: kubectl events --namespace {namespace}"))
 }
 
+/// Keeps the files of a claim's volume when the claim is deleted.
+pub(super) fn retain_volume(cluster: &Cluster, claim: &Object) -> Result<()> {
+    let name = claim.text(&["spec", "volumeName"]);
+    ensure!(!name.is_empty(), "{claim} has no volume in the new cluster");
+
+    let volume = Object::new(json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}}));
+    cluster.patch(&volume, &json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}))
+}
+
+/// The size of an old claim, and the room for its copy.
+pub(super) struct Space<'a> {
+    node: &'a str,
+    /// The ID of the new claim's file system, which other claims may share.
+    file_system: String,
+    needed_bytes: u64,
+    free_bytes: u64,
+}
+
+pub(super) fn require_space(claims: &[Space<'_>]) -> Result<()> {
+    let mut totals = BTreeMap::<_, u64>::new();
+    for Space { node, file_system, needed_bytes, free_bytes } in claims {
+        let total = totals.entry((node, file_system)).or_default();
+        *total = total.saturating_add(*needed_bytes);
+        if *total > *free_bytes {
+            let (needed, free) = (format_size(*total), format_size(*free_bytes));
+            let error =
+                Failure::Refused(format!("the claims need at least {needed}, and {node} has only {free} for them"));
+            return Err(hinted(error, format!("make room, or accept this with --ignore {SPACE}")));
+        }
+    }
+    Ok(())
+}
+
 /// The copy of one claim.
 pub(super) struct Transfer<'a> {
     pub(super) claim: &'a Object,
+    node: String,
     pub(super) old_pod: Object,
     pub(super) new_pod: Object,
 }
@@ -79,7 +116,7 @@ impl<'a> Transfer<'a> {
         new_pod["spec"]["affinity"] =
             json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}});
 
-        Self { claim, old_pod: Object::new(old_pod), new_pod: Object::new(new_pod) }
+        Self { claim, node: node.to_owned(), old_pod: Object::new(old_pod), new_pod: Object::new(new_pod) }
     }
 
     /// Whether the old Pod can start only after the application has stopped.
@@ -96,19 +133,51 @@ impl<'a> Transfer<'a> {
     /// given both claims the same directory.
     pub(super) fn prepare(&self, new: &Cluster) -> Result<()> {
         // The mark is read now, because another run may have finished while this one asked for confirmation.
-        let claims = new.list_in(self.claim.namespace(), "persistentvolumeclaims")?;
-        if claims.iter().any(|it| it.name() == self.claim.name() && it.annotation(COPY) == Some(STARTED)) {
+        if self.read_new_claim(new)?.annotation(COPY) == Some(STARTED) {
             new.run(&self.exec(&["find", "/data", "-mindepth", "1", "-delete"]))?;
             self.mark(new, None)?;
         }
         self.require_empty(new)
     }
 
+    fn read_new_claim(&self, new: &Cluster) -> Result<Object> {
+        let claims = new.list_in(self.claim.namespace(), "persistentvolumeclaims")?;
+        let claim = claims.into_iter().find(|it| it.name() == self.claim.name());
+        claim.with_context(|| format!("{} is gone from the new cluster", self.claim))
+    }
+
+    /// Fails if tar cannot be run in the copying Pod of a cluster.
+    pub(super) fn try_tar(&self, cluster: &Cluster) -> Result<()> {
+        let result = cluster.run(&self.exec(&[&TAR[..], &["--no-recursion", "-cf", "/dev/null", "."]].concat()));
+        let result = result.map(drop).with_context(|| format!("cannot run tar for {}", self.claim));
+        result.hint("kubectl exec has to work in both clusters, and --copy-image needs GNU tar")
+    }
+
+    pub(super) fn measure(&self, old: &Cluster, new: &Cluster) -> Result<Space<'_>> {
+        // du fails if the application deletes a file meanwhile, but still prints the sum.
+        let used = old.run(&self.exec(&["sh", "-c", "du -s -B1 /data; true"]))?;
+        let needed_bytes = used.split('\t').next().and_then(|bytes| bytes.parse().ok());
+        let needed_bytes = needed_bytes.with_context(|| format!("du has not measured {}", self.claim))?;
+
+        let status = new.run(&self.exec(&["stat", "-f", "-c", "%i %a %S", "/data"]))?;
+        let [id, blocks, block_bytes] = Vec::from_iter(status.split_whitespace())[..] else {
+            anyhow::bail!("stat has not measured the room for {}", self.claim);
+        };
+        let free_bytes = blocks.parse::<u64>()?.saturating_mul(block_bytes.parse()?);
+        Ok(Space { node: &self.node, file_system: id.to_owned(), needed_bytes, free_bytes })
+    }
+
     fn require_empty(&self, new: &Cluster) -> Result<()> {
         let found =
             new.run(&self.exec(&["find", "/data", "-mindepth", "1", "-maxdepth", "1", "!", "-name", "lost+found"]))?;
         if !found.is_empty() {
-            let error = Failure::Refused(format!("{} is not empty in the new cluster", self.claim));
+            // They may be the files of the old claim, which the deletion of the new one must not take along.
+            retain_volume(new, &self.read_new_claim(new)?)?;
+
+            let error = Failure::Refused(format!(
+                "{} is not empty in the new cluster; its volume there now has the policy Retain",
+                self.claim
+            ));
             let hint = format!(
                 "if it has the right files already, give it the annotation {COPY}={SKIP}, and repeat this command"
             );
@@ -185,4 +254,18 @@ fn build_pod(claim: &Object, image: &str, cluster: &Inventory) -> Value {
             }],
         },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claims_on_one_file_system_share_its_room() {
+        let claim = |node, id: &str| Space { node, file_system: id.into(), needed_bytes: 2 << 30, free_bytes: 3 << 30 };
+        assert!(require_space(&[claim("one", "a"), claim("one", "b"), claim("two", "a")]).is_ok());
+
+        let error = require_space(&[claim("one", "a"), claim("one", "a")]).expect_err("too large");
+        assert!(quilt_host::exit::text(&error).contains("at least 4"), "{error}");
+    }
 }

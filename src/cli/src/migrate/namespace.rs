@@ -11,9 +11,8 @@ use clap::builder::PossibleValuesParser;
 use quilt_host::exit::{self, Failure, Hinted, hinted};
 use quilt_host::output;
 use quilt_values::field;
-use serde_json::json;
 
-use super::checks::{self, Clusters, Level};
+use super::checks::{self, Clusters, Finding, Level};
 use super::copy::{self, COPY, DONE, SKIP, Transfer};
 use super::export::{self, Stage};
 use super::inventory::{CLAIM, CRD, DAEMON_SET, Inventory, Object};
@@ -122,7 +121,12 @@ impl Move {
 
     fn check(&self, clusters: Clusters<'_>) -> Result<()> {
         let mut findings = checks::check_namespace(clusters, &self.name);
-        findings.retain(|it| it.level != Level::Handled && !self.ignore.iter().any(|name| name == it.check));
+        let is_ignored = |finding: &Finding| self.ignore.iter().any(|name| name == finding.check);
+        for unread in findings.iter().filter(|it| it.check == checks::UNREAD && is_ignored(it)) {
+            output::note(&output::printable(&format!("warning: {} {}", unread.object, unread.problem)));
+        }
+
+        findings.retain(|it| it.level != Level::Handled && !is_ignored(it));
         print_findings(&findings);
         require_no_breakage(&findings)
             .hint("nothing was changed; follow the remedies, or accept a check with --ignore CHECK")
@@ -170,7 +174,17 @@ impl Move {
         old.try_apply(&Vec::from_iter(exclusive.iter().map(|it| &it.old_pod)))?;
         copy::start_pods(old, &Vec::from_iter(shared.iter().map(|it| &it.old_pod)), self.timeout)?;
         copy::start_pods(new, &Vec::from_iter(transfers.iter().map(|it| &it.new_pod)), self.timeout)?;
-        transfers.iter().try_for_each(|transfer| transfer.prepare(new))
+
+        // An error does not end this step, which protects each volume that is not empty.
+        let results: Vec<_> = transfers.iter().map(|transfer| transfer.prepare(new)).collect();
+        results.into_iter().collect::<Result<()>>()?;
+
+        transfers.iter().try_for_each(|transfer| transfer.try_tar(new))?;
+        shared.iter().try_for_each(|transfer| transfer.try_tar(old))?;
+        if self.ignore.iter().any(|name| name == checks::SPACE) {
+            return Ok(());
+        }
+        copy::require_space(&shared.iter().map(|it| it.measure(old, new)).collect::<Result<Vec<_>>>()?)
     }
 
     /// Does all during which the application is down.
@@ -199,25 +213,8 @@ impl Move {
         // The application may have changed its objects until it stopped, and something may have started it again.
         let old_objects = old.read()?;
         let clusters = Clusters { old: &old_objects, new: before.new };
-        self.require_final(clusters, transfers)?;
+        require_final(&self.name, before, &old_objects, transfers)?;
         self.create(new, clusters)
-    }
-
-    /// Fails unless the copies are the last state of the application.
-    fn require_final(&self, clusters: Clusters<'_>, transfers: &[Transfer<'_>]) -> Result<()> {
-        let Clusters { old, new } = clusters;
-        if let Some(workload) = find_running(&self.name, old) {
-            return Err(Failure::Refused(format!("{workload} was started again in the old cluster")).into());
-        }
-        if let Some(unread) = old.unread.first().filter(|_| !self.ignore.iter().any(|name| name == checks::UNREAD)) {
-            return Err(Failure::Unavailable(format!("cannot read {}: {}", unread.what, unread.why)).into());
-        }
-
-        for claim in old.of_kind(CLAIM).filter(|it| export::find_carrier(it, old) == Some(&self.name)) {
-            let has_copy = is_copied(claim, new) || transfers.iter().any(|it| it.claim.name() == claim.name());
-            anyhow::ensure!(has_copy || !copy::has_files(claim, old), "{claim} got its volume during the move");
-        }
-        Ok(())
     }
 
     fn create(&self, new: &Cluster, clusters: Clusters<'_>) -> Result<()> {
@@ -283,6 +280,25 @@ fn find_running<'a>(namespace: &str, old: &'a Inventory) -> Option<&'a Object> {
     old.all().find(|object| object.namespace() == namespace && stop::plan_stop(object).is_some())
 }
 
+/// Fails unless the copies are the last state of the application. `old` is the old cluster as it is now.
+fn require_final(name: &str, before: Clusters<'_>, old: &Inventory, transfers: &[Transfer<'_>]) -> Result<()> {
+    let writer = old.of_kind("Pod").find(|pod| transfers.iter().any(|it| copy::uses_claim(pod, it.claim)));
+    if let Some(object) = find_running(name, old).or(writer) {
+        return Err(Failure::Refused(format!("{object} was started again in the old cluster")).into());
+    }
+
+    // The user has accepted only what could not be read at the start.
+    if let Some(unread) = old.unread.iter().find(|now| before.old.unread.iter().all(|it| it.what != now.what)) {
+        return Err(Failure::Unavailable(format!("cannot read {}: {}", unread.what, unread.why)).into());
+    }
+
+    for claim in old.of_kind(CLAIM).filter(|it| export::find_carrier(it, old) == Some(name)) {
+        let has_copy = is_copied(claim, before.new) || transfers.iter().any(|it| it.claim.name() == claim.name());
+        anyhow::ensure!(has_copy || !copy::has_files(claim, old), "{claim} got its volume during the move");
+    }
+    Ok(())
+}
+
 /// Fails if a move would overwrite objects that it has not created, or would use an outdated copy.
 fn find_progress(name: &str, clusters: Clusters<'_>) -> Result<Progress> {
     let Clusters { old, new } = clusters;
@@ -308,7 +324,8 @@ fn find_progress(name: &str, clusters: Clusters<'_>) -> Result<Progress> {
     if has_restarted && (is_moved || has_copies) {
         let error = Failure::Refused("the namespace has run again in the old cluster, so its copy is outdated".into());
         let hint = format!(
-            "to move again, delete the namespace in the new cluster, or else the moved objects and its annotation {SOURCE}"
+            "to move again, delete the namespace in the new cluster, or else the moved objects and its annotation \
+             {SOURCE}. That loses all that the application has written there"
         );
         return Err(hinted(error, hint));
     }
@@ -355,15 +372,13 @@ fn choose_node<'a>(claim: &str, choices: &'a [String], nodes: &[&'a str]) -> Res
     }
 }
 
-/// Gives the new volume of a claim the policy `Retain` if the old one has it.
+/// Gives the new volume of a claim the policy `Retain` if the old one has it, or if both may have the same files.
 fn keep_policy(new: &Cluster, claim: &Object, old: &Inventory, created: &Inventory) -> Result<()> {
-    if !old.find_volume(claim).is_some_and(checks::is_retained) {
+    if !old.find_volume(claim).is_some_and(checks::is_retained) && find_copy_state(claim, created) != Some(SKIP) {
         return Ok(());
     }
 
-    let volume = created.find_twin(claim).and_then(|twin| created.find_volume(twin));
-    let volume = volume.with_context(|| format!("{claim} has no volume in the new cluster"))?;
-    new.patch(volume, &json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}))
+    copy::retain_volume(new, created.find_twin(claim).with_context(|| format!("the new cluster lacks {claim}"))?)
 }
 
 fn is_ready(workload: &Object) -> bool {
@@ -416,6 +431,7 @@ impl Back {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::migrate::inventory::Unread;
 
     #[test]
     fn a_move_overwrites_nothing_and_uses_no_outdated_copy() {
@@ -450,6 +466,29 @@ mod tests {
             let progress = find_progress("a", Clusters { old: &old, new: &Inventory::from_yaml(&format!("[{new}]")) });
             let said = progress.map_or_else(|error| exit::text(&error), |progress| format!("{progress:?}"));
             assert!(said.contains(expected), "{replicas} replicas and {new}: {said}");
+        }
+    }
+
+    #[test]
+    fn nothing_may_start_or_become_unreadable_during_a_move() {
+        let read = |objects: &str, unread: &[&str]| {
+            let mut inventory = Inventory::from_yaml(&format!("[{{is: v1 PersistentVolumeClaim a/data}}, {objects}]"));
+            inventory.unread.extend(unread.iter().map(|what| Unread { what: (*what).into(), why: "down".into() }));
+            inventory
+        };
+        let before = read("", &["metrics"]);
+        let new = Inventory::default();
+        let claim = before.of_kind(CLAIM).next().expect("a claim");
+        let transfers = [Transfer::plan(claim, "one", "debian", &before, &new)];
+
+        let writer = "{is: v1 Pod a/job, spec: {volumes: [{persistentVolumeClaim: {claimName: data}}]}}";
+        for (now, expected) in [
+            (read("", &["metrics"]), None),
+            (read("", &["metrics", "secrets"]), Some("cannot read secrets: down")),
+            (read(writer, &[]), Some("pod/job in a was started again in the old cluster")),
+        ] {
+            let result = require_final("a", Clusters { old: &before, new: &new }, &now, &transfers);
+            assert_eq!(result.err().map(|error| error.to_string()).as_deref(), expected);
         }
     }
 

@@ -23,7 +23,7 @@ const NO_NODE: &[&str] = &["spec", "template", "spec", "nodeSelector", "migrate.
 fn list_stopping_fields(object: &Object) -> Vec<(&'static [&'static str], Value)> {
     match object.kind() {
         // It follows its Deployment, from which it also copies the annotation.
-        REPLICA_SET if !object.owners().is_empty() => Vec::new(),
+        REPLICA_SET if object.owners().iter().any(|owner| owner["kind"] == "Deployment") => Vec::new(),
         // Without the second field, the StatefulSet would delete its claims.
         STATEFUL_SET if !object.text(WHEN_SCALED).is_empty() => {
             vec![(REPLICAS, json!(0)), (WHEN_SCALED, json!("Retain"))]
@@ -101,6 +101,7 @@ mod tests {
             "
             - {is: apps/v1 Deployment a/a, metadata: &meta {annotations: {a: b}}, spec: {replicas: 3}}
             - {is: apps/v1 StatefulSet a/a, metadata: *meta, spec: {replicas: 2, persistentVolumeClaimRetentionPolicy: {whenScaled: Delete}}}
+            - {is: apps/v1 ReplicaSet a/a, metadata: {annotations: {a: b}, ownerReferences: [{kind: Rollout}]}, spec: {replicas: 1}}
             - {is: apps/v1 DaemonSet a/a, metadata: *meta, spec: {template: {spec: {nodeSelector: {disk: ssd}}}}}
             - {is: batch/v1 CronJob a/a, metadata: *meta, spec: {suspend: false}}",
         );

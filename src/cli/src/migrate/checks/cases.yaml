@@ -143,6 +143,10 @@
               nodeAffinity:
                 requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: gpu, operator: Exists}]}]}
     - {is: apps/v1 StatefulSet a/db, metadata: {ownerReferences: [{kind: Cluster, name: db}]}}
+    - {is: apps/v1 ReplicaSet a/canary, metadata: {ownerReferences: [{kind: Rollout, name: web}]}, spec: {replicas: 1}}
+    - {is: apps/v1 ReplicaSet a/picky-1, metadata: {ownerReferences: [{kind: Deployment, name: picky}]}, spec: {replicas: 1}}
+    - {is: v1 Node off, status: {conditions: [{type: Ready, status: Unknown}]}}
+    - {is: v1 Pod a/db-1, metadata: {ownerReferences: [{apiVersion: apps/v1, kind: StatefulSet, name: db}]}, spec: {nodeName: "off"}}
     - {is: batch/v1 Job a/once}
     - {is: v1 Pod a/bare}
     - {is: v1 Pod a/ended, status: {phase: Succeeded}}
@@ -153,8 +157,10 @@
     - {is: v1 Pod a/db-0, metadata: {ownerReferences: [{apiVersion: apps/v1, kind: StatefulSet, name: db}]}, spec: *claim}
   new: [{is: v1 Node one, metadata: {labels: {disk: ssd}}}]
   finds:
+    - lost-node db-1 is on the node off, which does not answer
     - no-effect picky the annotation kubernetes.io/egress-bandwidth has no effect
     - node-selector picky no new node matches its affinity for gpu, kubernetes.io/hostname=k3s-1
+    - operator canary belongs to Rollout web
     - operator db belongs to Cluster db
     - pod bare has no controller
     - pod once-1 belongs to Job once, and uses the claim data

@@ -18,6 +18,8 @@ use super::inventory::{Inventory, Object};
 
 /// The name of the findings about what could not be read, and so could not be checked.
 pub(super) const UNREAD: &str = "unread";
+/// The name of the check for free space, which only a move can run, because it needs Pods.
+pub(super) const SPACE: &str = "space";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -64,7 +66,7 @@ fn list_checks() -> impl Iterator<Item = &'static Check> {
 }
 
 pub(super) fn list_names() -> impl Iterator<Item = &'static str> {
-    list_checks().map(|check| check.name).chain([UNREAD])
+    list_checks().map(|check| check.name).chain([UNREAD, SPACE])
 }
 
 #[derive(Clone, Copy)]

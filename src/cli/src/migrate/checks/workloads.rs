@@ -9,6 +9,7 @@ use super::Level::{Breaks, Handled, Note};
 use super::{Check, Clusters, describe};
 use crate::migrate::export::{find_carrier, name_owner};
 use crate::migrate::inventory::{CLAIM, DAEMON_SET, DEPLOYMENT, JOB, Object, STATEFUL_SET};
+use crate::migrate::stop::plan_stop;
 
 pub(super) const CHECKS: &[Check] = &[
     Check {
@@ -34,6 +35,12 @@ pub(super) const CHECKS: &[Check] = &[
         level: Breaks,
         find: find_unstoppable_pod,
         remedy: "a move neither stops nor copies it. Let it end, or stop it yourself, and create it again in the new cluster",
+    },
+    Check {
+        name: "lost-node",
+        level: Breaks,
+        find: find_lost_pod,
+        remedy: "a move would wait in vain for it to stop: repair that node of k3s, or switch it off and delete its Node",
     },
     Check {
         name: "operator",
@@ -141,8 +148,17 @@ fn find_unstoppable_pod(pod: &Object, _: Clusters<'_>) -> Option<String> {
     describe(&format!("belongs to {}, and uses the claim", name_owner(owner)), pod.claims())
 }
 
+fn find_lost_pod(pod: &Object, clusters: Clusters<'_>) -> Option<String> {
+    let node = clusters.old.get("Node", "", pod.text(&["spec", "nodeName"])).filter(|_| pod.is_stoppable_pod())?;
+    let is_lost =
+        node.items(&["status", "conditions"]).iter().any(|it| it["type"] == "Ready" && it["status"] == "Unknown");
+    (is_lost && pod.namespace() != "kube-system")
+        .then(|| format!("is on the node {}, which does not answer", node.name()))
+}
+
 fn find_operated_workload(object: &Object, _: Clusters<'_>) -> Option<String> {
-    let owner = object.owners().first().filter(|_| [DEPLOYMENT, STATEFUL_SET, DAEMON_SET].contains(&object.kind()))?;
+    let is_workload = [DEPLOYMENT, STATEFUL_SET, DAEMON_SET].contains(&object.kind()) || plan_stop(object).is_some();
+    let owner = object.owners().first().filter(|_| is_workload)?;
     Some(format!("belongs to {}", name_owner(owner)))
 }
 
