@@ -159,6 +159,10 @@
     GET {agent}/placements
   as: node
   copies: 8
+- send: GET {agent}/tunnel
+  as: node
+  status: 400
+  says: a tunnel is a WebSocket
 - send: POST {agent}/access-reviews
   as: node
   body: '{"token":"{account_token}","subresource":"metrics"}'

@@ -97,7 +97,8 @@ pub async fn measure_memory(plan: Plan) -> Result<Row> {
     ensure!(open >= tunnels.len() as f64, "the replicas have only {open} tunnels");
 
     servers.passed();
-    Row::of("idle-memory".to_owned(), "kB", &[Pair { ours: (after - before) / open / 1e3, peer: None }]).context("no row")
+    Row::of("idle-memory".to_owned(), "kB", &[Pair { ours: (after - before) / open / 1e3, peer: None }])
+        .context("no row")
 }
 
 /// Returns the sum of a metric on all replicas.

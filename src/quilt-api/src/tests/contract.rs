@@ -215,7 +215,7 @@ async fn every_field_of_a_heartbeat_changes_the_node() {
         "gpu_devices": [{"id": "a"}], "gpu_runtime": {"a": 1}, "vmm_runtime": {"a": 1}, "capacity": {"cpu": "77"},
         "kubelet_port": 7, "kubelet_cert_sha256": "7".repeat(64), "system": {"os_image": "Debian"}, "pressure": ["pid"],
         "network": {"bridge_name": "pods0", "dns_port": 53, "egress_limit_mbit": 50},
-        "host": {"id": "a"}, "network_problem": "a firewall", "allocatable": {"cpu": "7"},
+        "host": {"id": "a"}, "network_problem": "a firewall", "tunnel": {"problem": "a proxy"}, "allocatable": {"cpu": "7"},
         "devices": {"example.com/card": {"capacity": 2, "healthy": 1}}, "features": {"declared": ["A"]},
         "images": [{"names": ["a:1"], "size_bytes": 7}],
         "peering": {"public_key": format!("{}=", "A".repeat(43)), "wireguard_port": 7, "dns_port": 7},

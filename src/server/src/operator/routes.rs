@@ -11,7 +11,8 @@ use axum::http::Method;
 use axum::routing::on;
 
 use super::{
-    Operator, add_ons, backup, certificates, endpoint, hosts, join, keys, limits, members, metrics, restart, status, support,
+    Operator, add_ons, backup, certificates, endpoint, hosts, join, keys, limits, members, metrics, restart, status,
+    support,
 };
 
 #[derive(Default)]
