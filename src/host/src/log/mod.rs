@@ -315,7 +315,7 @@ mod tests {
     fn temporary_levels_replace_only_what_they_name() {
         let temporary = Some(("debug".to_owned(), Instant::now()));
         let levels = Levels { configured: "info,openraft=error".into(), temporary };
-        assert_eq!(levels.build_filter(&["noisy"]).to_string(), "openraft=error,noisy=off,debug");
+        assert_eq!(levels.build_filter(&["noisy"]).to_string(), "boringtun=off,openraft=error,noisy=off,debug");
     }
 
     #[test]
