@@ -57,8 +57,9 @@ pub(super) struct Link {
     pub(super) index: u32,
     pub(super) name: String,
     alias: Option<String>,
-    is_ours: bool,
-    is_kernel_wireguard: bool,
+    has_our_group: bool,
+    /// `None` for a link of another kind.
+    wireguard_kind: Option<WireGuardKind>,
     mtu: u32,
     mac: Vec<u8>,
     /// The source address of a VXLAN link.
@@ -73,19 +74,33 @@ impl From<LinkMessage> for Link {
             match attribute {
                 LinkAttribute::IfName(name) => link.name = name,
                 LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
-                LinkAttribute::Group(group) => link.is_ours = group == GROUP,
+                LinkAttribute::Group(group) => link.has_our_group = group == GROUP,
                 LinkAttribute::Mtu(mtu) => link.mtu = mtu,
                 LinkAttribute::Address(mac) => link.mac = mac,
                 LinkAttribute::LinkInfo(infos) => {
                     link.local = infos.iter().find_map(find_local);
-                    link.is_kernel_wireguard = infos.contains(&LinkInfo::Kind(InfoKind::Wireguard));
+                    link.wireguard_kind = infos.iter().find_map(find_wireguard_kind);
                 }
                 _ => {}
             }
         }
-        // A TUN device is created without a group.
-        link.is_ours |= link.name == WIREGUARD_LINK;
         link
+    }
+}
+
+impl Link {
+    /// Whether an agent has created the link. A TUN device is created without a group, and gets it before its address.
+    fn is_ours(&self) -> bool {
+        let is_new_tun = self.wireguard_kind == Some(WireGuardKind::Tun) && self.addresses.is_empty();
+        self.has_our_group || (self.name == WIREGUARD_LINK && is_new_tun)
+    }
+}
+
+const fn find_wireguard_kind(info: &LinkInfo) -> Option<WireGuardKind> {
+    match info {
+        LinkInfo::Kind(InfoKind::Wireguard) => Some(WireGuardKind::Kernel),
+        LinkInfo::Kind(InfoKind::Tun) => Some(WireGuardKind::Tun),
+        _ => None,
     }
 }
 
@@ -143,7 +158,7 @@ pub(super) fn alias(directory: &Path) -> String {
 
 /// Returns the interface alias of the bridge, which identifies the agent that has created the links.
 pub(super) fn owner(links: &[Link]) -> Option<&str> {
-    links.iter().filter(|link| link.is_ours).find_map(|link| link.alias.as_deref())
+    links.iter().filter(|link| link.is_ours()).find_map(|link| link.alias.as_deref())
 }
 
 /// Returns the MAC address of a node's VXLAN link. It is derived from the node's subnet, so nodes have nothing to
@@ -166,7 +181,7 @@ pub(crate) async fn create(layout: &Layout, directory: &Path, transport: Transpo
 
     let node = &layout.node;
     let bridge = node.bridge_name.as_str();
-    if links.iter().any(|link| link.name == bridge && !link.is_ours) {
+    if links.iter().any(|link| link.name == bridge && !link.is_ours()) {
         let what = format!("the host has a link {bridge} that the agent has not made");
         return Err(Missing::new(what, "choose another --bridge-name"));
     }
@@ -180,7 +195,7 @@ pub(crate) async fn create(layout: &Layout, directory: &Path, transport: Transpo
     // Find the existing links that no longer match the settings.
     let own = Ipv4Net::from(layout.bridge_address());
     let mac = mac_address(node.subnet);
-    let (kept, outdated): (Vec<_>, Vec<_>) = links.iter().filter(|link| link.is_ours).partition(|link| {
+    let (kept, outdated): (Vec<_>, Vec<_>) = links.iter().filter(|link| link.is_ours()).partition(|link| {
         let is_wanted = match link.name.as_str() {
             VXLAN_LINK => link.mac == mac && link.local == Some(node.address),
             WIREGUARD_LINK => transport == Transport::WireGuard,
@@ -241,11 +256,17 @@ pub(crate) async fn create(layout: &Layout, directory: &Path, transport: Transpo
     Ok(uplink)
 }
 
-/// Returns the index and the kind of the link for WireGuard, if it exists.
+/// Returns the index and the kind of the link for WireGuard, if it exists. Fails if another link has its name.
 pub(crate) async fn find_wireguard() -> Result<Option<(u32, WireGuardKind)>, String> {
-    let found = list(&Netlink::open()?).await?.into_iter().find(|link| link.name == WIREGUARD_LINK);
-    Ok(found
-        .map(|link| (link.index, if link.is_kernel_wireguard { WireGuardKind::Kernel } else { WireGuardKind::Tun })))
+    pick_wireguard(&list(&Netlink::open()?).await?)
+}
+
+fn pick_wireguard(links: &[Link]) -> Result<Option<(u32, WireGuardKind)>, String> {
+    let Some(link) = links.iter().find(|link| link.name == WIREGUARD_LINK) else { return Ok(None) };
+    match link.wireguard_kind {
+        Some(kind) if link.is_ours() => Ok(Some((link.index, kind))),
+        _ => Err(format!("the host has a link {WIREGUARD_LINK} that the agent has not made: rename or delete it")),
+    }
 }
 
 /// Creates the link for WireGuard in the kernel. If the kernel has no WireGuard, the caller has to create a TUN device.
@@ -291,7 +312,7 @@ async fn add_address(netlink: &Netlink, link: &str, address: Ipv4Net) -> Result<
 /// error.
 pub(super) async fn remove(netlink: &Netlink, links: impl Iterator<Item = &Link>) -> Result<(), String> {
     let mut result = Ok(());
-    for link in links.filter(|link| link.is_ours) {
+    for link in links.filter(|link| link.is_ours()) {
         let deleted = netlink.link().del(link.index).execute().await.map_err(cannot(format!("delete {}", link.name)));
         result = result.and(deleted);
     }
@@ -320,4 +341,28 @@ pub(crate) async fn attach(layout: &Layout, link: &str) -> Result<(), String> {
 /// Returns the `tc` commands that remove a link's egress limit. They succeed whether the link has a limit or not.
 fn remove_limit(link: &str) -> [String; 2] {
     ["replace", "delete"].map(|verb| format!("qdisc {verb} dev {link} ingress"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_is_not_ours_by_its_name_alone() {
+        for (kind, group, has_address, expected) in [
+            (InfoKind::Wireguard, GROUP, true, Some(WireGuardKind::Kernel)),
+            (InfoKind::Tun, GROUP, true, Some(WireGuardKind::Tun)),
+            (InfoKind::Tun, 0, false, Some(WireGuardKind::Tun)),
+            (InfoKind::Tun, 0, true, None),
+            (InfoKind::Wireguard, 0, false, None),
+            (InfoKind::Bridge, 0, false, None),
+        ] {
+            let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind).name(WIREGUARD_LINK);
+            let mut link = Link::from(message.link_group(group).build());
+            link.addresses.extend(has_address.then(Ipv4Net::default));
+
+            assert_eq!(link.is_ours(), expected.is_some(), "{link:?}");
+            assert_eq!(pick_wireguard(&[link]).ok(), expected.map(|kind| Some((0, kind))));
+        }
+    }
 }
