@@ -85,8 +85,11 @@ impl Endpoints {
                 known.state = old.state;
                 known.received_bytes = old.received_bytes;
                 known.note_packets(status);
+                // A new candidate is tried at once, unless several nodes report the key: one of them could then keep
+                // the search at its own addresses.
                 if !matches!(known.state, State::Connected) {
-                    candidate = known.peer.candidates.iter().position(|new| !old.peer.candidates.contains(new));
+                    let new = known.peer.candidates.iter().position(|new| !old.peer.candidates.contains(new));
+                    candidate = new.filter(|_| known.peer.subnets.len() == 1);
                 }
             }
 
@@ -147,6 +150,7 @@ mod tests {
     struct Link {
         endpoints: Endpoints,
         found: BTreeMap<PublicKey, Status>,
+        subnets: Vec<Ipv4Net>,
         now: Instant,
     }
 
@@ -156,14 +160,19 @@ mod tests {
 
     impl Link {
         fn new(candidates: &[&str]) -> Self {
-            let mut link = Self { endpoints: Endpoints::default(), found: BTreeMap::new(), now: Instant::now() };
+            let mut link = Self {
+                endpoints: Endpoints::default(),
+                found: BTreeMap::new(),
+                subnets: vec![subnet()],
+                now: Instant::now(),
+            };
             link.announce(candidates);
             link
         }
 
         fn announce(&mut self, candidates: &[&str]) {
             let candidates = candidates.iter().map(|text| text.parse().expect("an address")).collect();
-            let peers = [(KEY, Peer { subnets: vec![subnet()], candidates })].into();
+            let peers = [(KEY, Peer { subnets: self.subnets.clone(), candidates })].into();
             let changes = self.endpoints.set_peers(peers, &self.found, self.now);
             self.apply(changes);
         }
@@ -232,6 +241,18 @@ mod tests {
 
         link.announce(&[PRIVATE, MOVED, PUBLIC]);
         assert_eq!(link.after(0, &[subnet()]), MOVED);
+    }
+
+    #[test]
+    fn a_node_with_the_key_of_another_does_not_hold_the_search_up() {
+        let mut link = Link::new(&[PRIVATE, PUBLIC]);
+        link.subnets.push("10.42.2.0/24".parse().expect("a range"));
+
+        for port in 1..=6 {
+            link.announce(&[&format!("192.0.2.9:{port}"), PUBLIC]);
+            link.after(1, &[]);
+        }
+        assert_eq!(link.after(0, &[]), PUBLIC);
     }
 
     #[test]

@@ -28,7 +28,7 @@ use crate::host::links::{self, Uplink, WireGuardKind};
 use crate::layout::Layout;
 
 /// What the control plane says about the holder of a key. Normally that is one node. A node that reports the key of
-/// another is added to the same peer, so it cannot displace that node.
+/// another is added to the same peer, so that node keeps its subnet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Peer {
     pub(crate) subnets: Vec<Ipv4Net>,
