@@ -96,10 +96,18 @@ async fn a_failed_join_is_taken_back_and_a_leave_keeps_the_majority() -> Result<
         is_gone 2
 
         # The leader cannot reach this address. The token is still valid, since the refusal has not used it.
-        refused 6 'the join is taken back' on_2 "$(join 2)" --peer-advertise 10.0.0.2:7000 --wait-timeout 1s
-        is_gone 2; [ -z "$(find ../hosts/2/var/lib -type f)" ]
+        is_waiting() { [[ $1 = *'the replica to serve'* ]]; }
+        kill_at is_waiting 2 "$(join 2) --peer-advertise 10.0.0.2:7000"
+        on_2 'cp /etc/quiltd/host/journal.json saved; touch /var/lib/quiltd/own.quilt'
+        refused 6 'the join is taken back' on_2 "$(join 2)" --wait-timeout 1s
+        is_gone 2; [ "$(find ../hosts/2/var/lib -type f -printf %f)" = own.quilt ]
         refused 5 'used up' on_2 "$(join 2)"
         give_token 2; on_2 "$(join 2)"; is_whole 2
+
+        # The join was killed just after the vote, and its repetition fails.
+        on_2 'cp saved /etc/quiltd/host/journal.json; cp /var/lib/quiltd/tls/ca.crt /etc/quiltd/host/'
+        refused 1 'is not taken back' on_2 quiltd setup host --node-name other
+        on_2 "$(join 2)"; is_whole 2
 
         refused 5 'is not lost' quiltd host remove host-2 --yes
         refused 5 'which would be revoked' on_2 quiltd host remove host-2 --yes
@@ -116,4 +124,36 @@ async fn a_failed_join_is_taken_back_and_a_leave_keeps_the_majority() -> Result<
         ssh -n root@10.0.0.1 quiltd uninstall --yes; is_gone 1
         refused 5 'was removed from the control plane' ssh -n root@10.0.0.1 sh dist/install.sh host"#;
     run(&[FIRST_HOST, script]).await
+}
+
+/// A refusal waits for a leader that does not come, so this is a long test.
+#[tokio::test]
+#[ignore = "takes minutes; needs kubectl"]
+async fn a_host_keeps_its_data_and_its_membership_in_the_long_form() -> Result<()> {
+    let membership = r#"on_2() { ssh -n root@10.0.0.2 "$@"; }
+        give_token 2; on_2 "$(join 2)"
+
+        on_2 systemctl stop quiltd
+        refused 4 'add --keep-membership' on_2 quiltd uninstall --yes
+        on_2 quiltd uninstall --yes --keep-membership
+        [ -z "$(find ../hosts/2 -name '*.pid' -o -name '*.service')" ]
+        on_2 sh dist/install.sh host; is_whole 2
+
+        problem='{"status": {"conditions": [{"type": "GpuUnavailable", "status": "True"}]}}'
+        kubectl patch node host-2 --subresource status -p "$problem"
+        quiltd host list | grep 'Ready,GpuUnavailable'
+        on_2 'quiltd setup host --remove --yes; rm -r /var/lib/quiltd'"#;
+
+    // The join is killed, its key is revoked, and the replica stops. Nothing shows that the data has another copy.
+    let without_key = r#"is_waiting() { [[ $1 = *'the node to join'* ]]; }
+        give_token 2; kill_at is_waiting 2 "$(join 2)"
+        on_2 'systemctl stop quiltd; sed -i s/joining/taking_back/ /etc/quiltd/host/journal.json'
+        quiltd operator keys revoke root@host-2 --yes
+        refused 5 "to keep the replica's data" on_2 "$(join 2)"
+        on_2 test -e /var/lib/quiltd/log/CURRENT"#;
+
+    let foreign = r#"on_2 'systemctl stop quiltd-agent; rm -r /var/lib/quiltd; quiltd setup server' > /dev/null
+        refused 5 'not from the join' on_2 "$(join 2)"
+        on_2 test -e /var/lib/quiltd/log/CURRENT"#;
+    run(&[FIRST_HOST, membership, without_key, foreign]).await
 }

@@ -95,7 +95,8 @@ impl Host {
             }
             Some(Journal { stage: Stage::TakingBack(before), addresses }) => {
                 output::note("taking back the join that has failed before");
-                Leave::take_back(&before, &addresses)?;
+                Leave::take_back(&before, &addresses)
+                    .hint("repeat this command; or, to keep the replica's data, run quiltd setup host --remove")?;
                 if token.is_none() {
                     return Err(require_token());
                 }

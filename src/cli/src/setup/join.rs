@@ -32,6 +32,8 @@ pub(super) struct Join<'a> {
     addresses: Vec<String>,
     /// Set by the step that gets the key.
     keys: Option<Keys>,
+    /// Whether an earlier command has made the replica, which may have served as a voter ever since.
+    has_earlier_replica: bool,
 }
 
 impl<'a> Join<'a> {
@@ -51,7 +53,7 @@ impl<'a> Join<'a> {
         }
 
         let before = Before::read(data_dir, parts.node_id, &parts.keys)?;
-        Ok(Self { roles, admission: Some(admission), before, addresses, keys: None })
+        Ok(Self { roles, admission: Some(admission), before, addresses, keys: None, has_earlier_replica: false })
     }
 
     /// Continues the join that an earlier command has begun.
@@ -68,7 +70,8 @@ impl<'a> Join<'a> {
         }
 
         before.check_data_dir()?;
-        Ok(Self { roles, admission, before, addresses, keys: None })
+        let has_earlier_replica = roles.read_parts()?.replica.is_some();
+        Ok(Self { roles, admission, before, addresses, keys: None, has_earlier_replica })
     }
 
     /// Performs all steps, and returns a connection with the host's key.
@@ -78,6 +81,14 @@ impl<'a> Join<'a> {
             let ca = Some(ReplicaFiles::new(&self.before.data_dir).serving_ca());
             return Ok(Connection { ca, ..self.keys()?.connection.clone() });
         };
+
+        if self.has_earlier_replica && self.may_have_vote().unwrap_or(true) {
+            output::note(
+                "the join is not taken back, since its replica may have a vote; repeat this command, or give the join up: \
+                 quiltd setup host --remove",
+            );
+            return Err(error);
+        }
 
         output::note("the join has failed: taking it back");
         match Leave::take_back(&self.before, &self.addresses) {
@@ -114,6 +125,12 @@ impl<'a> Join<'a> {
 
     fn keys(&self) -> anyhow::Result<&Keys> {
         self.keys.as_ref().context("this host has no admin key")
+    }
+
+    fn may_have_vote(&self) -> anyhow::Result<bool> {
+        let id = self.roles.read_parts()?.replica;
+        let status = self.keys()?.connection.status()?;
+        Ok(status.leader.is_none() || status.members.iter().any(|member| Some(member.id) == id && member.voter))
     }
 
     fn get_key(&self) -> anyhow::Result<Keys> {

@@ -17,6 +17,10 @@ use super::service::{create_shared_dir, write_shared};
 
 const FILE: &str = "journal.json";
 const ROLES: [Role; 2] = [Role::Server, Role::Agent];
+/// The names in a data directory that a failed join may delete. Backups, and whatever else has been put there, may be the
+/// last copy of something.
+const REPLICA_FILES: &str = "bootstrap.json tls root.key setup.token identity LOCK log state snapshots incoming members \
+    audit origins.json restart.json left";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Journal {
@@ -121,10 +125,10 @@ impl Before {
         if ReplicaFiles::new(&self.data_dir).bootstrap().exists() { Err(error) } else { Ok(None) }
     }
 
-    /// Deletes what has been added to the replica's data directory since.
+    /// Deletes the files of a replica that have been added to the data directory since.
     pub(super) fn delete_new_files(&self) -> anyhow::Result<()> {
         let mut names = list_names(&self.data_dir)?;
-        names.retain(|name| !self.files.contains(name));
+        names.retain(|name| !self.files.contains(name) && REPLICA_FILES.split(' ').any(|own| name == own));
         let bootstrap = ReplicaFiles::new(&self.data_dir).bootstrap();
         names.sort_by_key(|name| self.data_dir.join(name) != bootstrap);
 

@@ -261,9 +261,15 @@ impl Leave {
         }
         leave.services.push(Service::open(Role::Server)?);
 
-        let id = Owner::read(&before.data_dir, true).ok().flatten().map(|owner| owner.replica.0);
+        let owner = Owner::read(&before.data_dir, true).ok().flatten();
+        let id = owner.as_ref().map(|owner| owner.replica.0).filter(|_| !before.data_dir.join(LEFT_FILE).exists());
         match Keys::find(addresses, &journal::ca_file(), &before.data_dir)? {
             Some(Keys { connection, own }) => {
+                if !leave.is_same_control_plane(&*connection.status()?, owner.as_ref(), None)? {
+                    let text = "the control plane of the join has this replica's ID at another address";
+                    return Err(Failure::Refused(text.into()).into());
+                }
+
                 let record = find_record(&connection, &own, id)?;
                 leave.replica = id.or_else(|| record.as_ref()?.replica);
                 if is_new_node {
@@ -274,9 +280,11 @@ impl Leave {
                 }
                 leave.connection = Some(connection);
             }
-            // Without a key, only a replica that runs can remove itself.
-            None if Service::open(Role::Server)?.is_running() => leave.replica = id,
-            None => {}
+            // Without a key, only a replica that runs can remove itself. Data is deleted only once its replica has left.
+            None if id.is_some() && !Service::open(Role::Server)?.is_running() => {
+                return Err(Failure::Refused("the replica does not run, and this host has no valid key".into()).into());
+            }
+            None => leave.replica = id,
         }
         leave.run()
     }
@@ -336,8 +344,11 @@ impl Leave {
             output::line(&format!("removed replica {id}"));
         }
 
-        let data_dir = self.settings.data_dir();
-        if matches!(self.stage, Stage::Leaving) && ReplicaFiles::new(data_dir).bootstrap().exists() {
+        let data_dir = match &self.stage {
+            Stage::TakingBack(before) => &before.data_dir,
+            _ => self.settings.data_dir(),
+        };
+        if ReplicaFiles::new(data_dir).bootstrap().exists() {
             files::write_public(&data_dir.join(LEFT_FILE), b"This replica has left its control plane.\n")?;
         }
         Ok(())
