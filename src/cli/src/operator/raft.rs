@@ -47,7 +47,8 @@ enum RaftVerb {
         /// ID of the replica, which must never have been used before.
         id: u64,
         /// Address at which other replicas reach the new replica.
-        #[arg(value_parser = parse_peer_address, value_name = "HOST:PORT")]
+        // With the ID `address`, the value would also be that of the global flag `--address`.
+        #[arg(id = "peer", value_parser = parse_peer_address, value_name = "HOST:PORT")]
         address: String,
     },
     /// Make a learner a voter, once it has caught up.
