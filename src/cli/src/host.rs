@@ -9,7 +9,7 @@ use clap::Subcommand;
 use quilt_api_types::admin_keys::AdminKeys;
 use quilt_api_types::hosts::{Host as Parts, HostNode, Hosts};
 use quilt_api_types::nodes::NodeProblem;
-use quilt_api_types::status::Status;
+use quilt_api_types::status::{Member, Status};
 use quilt_host::exit::{self, Failure, Hinted, hinted};
 use quilt_host::identity::names::host_of;
 use quilt_host::output;
@@ -112,6 +112,7 @@ impl Host {
         }
         parts::describe_revocation(&inventory.keys, &host.keys);
         inventory.warn_of_similar_keys(host);
+        inventory.warn_of_unclaimed_replicas(host);
         Ok(host)
     }
 
@@ -195,6 +196,22 @@ impl Inventory {
         let keys = keys.map(|key| key.name.as_str()).collect::<Vec<_>>().join(",");
 
         vec![host.name.clone(), cell(Some(host_of(&host.address))), cell(replica), cell(node), cell(Some(keys))]
+    }
+
+    /// Names the silent replicas of no host, if this host has none. One without a record may have its replica at another
+    /// address than its node.
+    fn warn_of_unclaimed_replicas(&self, host: &Parts) {
+        let is_unclaimed = |id| self.hosts.hosts.iter().all(|host| host.replica != Some(id));
+        for member in self.status.members.iter().filter(|_| host.replica.is_none()) {
+            let Member { id, address, .. } = member;
+            if is_unclaimed(*id) && !answers(&self.status, *id) {
+                output::note(&format!(
+                    "warning: replica {id} at {address} is silent, and stays, since it is of no known host; if it was on {}, \
+                     run: quiltd operator raft remove {id}",
+                    host.name
+                ));
+            }
+        }
     }
 
     /// Names the keys that may be on the host's disk, although they are not recorded as its keys.

@@ -142,7 +142,11 @@ async fn a_host_keeps_its_data_and_its_membership_in_the_long_form() -> Result<(
         problem='{"status": {"conditions": [{"type": "GpuUnavailable", "status": "True"}]}}'
         kubectl patch node host-2 --subresource status -p "$problem"
         quiltd host list | grep 'Ready,GpuUnavailable'
-        on_2 'quiltd setup host --remove --yes; rm -r /var/lib/quiltd'"#;
+
+        on_2 quiltd setup server --remove --yes
+        quiltd operator raft add 9 10.0.0.9:7443
+        refused 0 'quiltd operator raft remove 9' quiltd host remove host-2 --dry-run
+        on_2 'quiltd setup host --remove --yes; rm -r /var/lib/quiltd'; is_gone 2"#;
 
     // The join is killed, its key is revoked, and the replica stops. Nothing shows that the data has another copy.
     let without_key = r#"is_waiting() { [[ $1 = *'the node to join'* ]]; }
