@@ -59,7 +59,7 @@ END
     done"#;
 
 /// What holds after the page, each with the script that shows it.
-const CHECKS: [(&str, &str); 11] = [
+const CHECKS: [(&str, &str); 12] = [
     (
         "an agent without --ca that reaches nginx only through HTTPS_PROXY serves logs, and has the control plane's CA",
         r#"quiltd cluster join-token default -o 'jsonpath={.join_token}' | ssh 10.0.0.4 'cat > join.token
@@ -116,6 +116,13 @@ const CHECKS: [(&str, &str); 11] = [
     (
         "a login token works on a host that reaches only the proxy",
         "quiltd setup token login | ssh 10.0.0.4 'quiltd login --join-file - && quiltd tenant list && kubectl get nodes'",
+    ),
+    (
+        "tokens for replicas have neither the public name nor the system's CAs, even if they are made by that name",
+        r#"for purpose in server host; do
+            env -u QUILTD_CA quiltd setup token $purpose --address https://api.example.org | cut -d . -f 2 | tr _- /+ |
+                jq -Re '@base64d | fromjson | debug | (.is_public | not) and (.addresses | all(test("//10.0.0.")))'
+        done"#,
     ),
     (
         "SSL_CERT_FILE takes the place of the system's CAs",

@@ -196,6 +196,9 @@ pub(crate) struct NewSetupToken {
     /// For a server token: the host whose replica joins with it.
     #[arg(skip)]
     host: Option<String>,
+    /// For an agent token: whether the node shares its host with a replica.
+    #[arg(skip)]
+    is_beside_replica: bool,
 }
 
 impl NewSetupToken {
@@ -205,12 +208,32 @@ impl NewSetupToken {
     }
 
     pub(crate) const fn new(purpose: Purpose, uses: Option<u32>) -> Self {
-        Self { purpose, ttl: Duration::from_secs(3_600), uses, cluster: None, view: false, key_ttl: None, host: None }
+        Self {
+            purpose,
+            ttl: Duration::from_secs(3_600),
+            uses,
+            cluster: None,
+            view: false,
+            key_ttl: None,
+            host: None,
+            is_beside_replica: false,
+        }
     }
 
     /// Returns a token for one replica. With the name of a `host`, that replica stays a learner until it is promoted.
     pub(crate) fn for_replica_of(host: Option<String>) -> Self {
         Self { host, ..Self::new(Purpose::Server, None) }
+    }
+
+    /// Returns a token for the node on the host of a replica.
+    pub(crate) fn for_node_beside_replica() -> Self {
+        Self { is_beside_replica: true, ..Self::new(Purpose::Agent, None) }
+    }
+
+    /// Whether the CAs of the system may vouch for the control plane. They may not on the host of a replica: it receives
+    /// the root key, and its node runs whatever the control plane sends.
+    const fn may_trust_system(&self) -> bool {
+        matches!(self.purpose, Purpose::Agent | Purpose::Login) && !self.is_beside_replica
     }
 
     pub(crate) fn request(&self, connection: &Connection) -> anyhow::Result<SetupToken> {
@@ -274,16 +297,23 @@ impl NewSetupToken {
             }
         };
 
-        // A new replica receives the root key, so no CA but the control plane's own may vouch for the server it asks.
         let is_by_name = session.urls().iter().any(|url| may_be_public(url));
         let has_public_name = public_certificate.is_some() || is_by_name && roots::includes_system(trusted);
-        let is_public = has_public_name && matches!(self.purpose, Purpose::Agent | Purpose::Login);
+        let is_public = has_public_name && self.may_trust_system();
 
         let mut addresses = session.urls();
-        if let Some(url) = shared.and_then(|url| tls_address(&url).ok())
-            && !addresses.contains(&url)
-        {
-            addresses.push(url);
+        if let Some(url) = shared.and_then(|url| tls_address(&url).ok()) {
+            if public_certificate.is_some() && !is_public {
+                // The holder of the token could not verify this name.
+                addresses.retain(|other| *other != url);
+                if addresses.is_empty() {
+                    let error =
+                        Failure::Usage(format!("a replica cannot join by '{url}', whose certificate is public"));
+                    return Err(hinted(error, "add the address of a replica to --address"));
+                }
+            } else if !addresses.contains(&url) {
+                addresses.push(url);
+            }
         }
         addresses.retain(|url| url.starts_with("https://"));
 
@@ -313,6 +343,15 @@ mod tests {
             secret: "qj_a".into(),
             cluster: None,
         }
+    }
+
+    #[test]
+    fn nothing_on_the_host_of_a_replica_trusts_the_system() {
+        let [server, host, agent, login] =
+            [Purpose::Server, Purpose::Host, Purpose::Agent, Purpose::Login].map(|it| NewSetupToken::new(it, None));
+
+        assert!([agent, login].iter().all(NewSetupToken::may_trust_system));
+        assert!(![server, host, NewSetupToken::for_node_beside_replica()].iter().any(NewSetupToken::may_trust_system));
     }
 
     /// A token is accepted with a line break at any position, and refused if it is truncated at any position.

@@ -325,7 +325,7 @@ impl Roles<'_> {
     pub(super) fn start_node(&self, keys: &Keys) -> anyhow::Result<()> {
         // Create a join token even if this host is a node already, because that node may have been deleted from the
         // cluster meanwhile.
-        let mut token = NewSetupToken::new(Purpose::Agent, None).request(&keys.connection)?;
+        let mut token = NewSetupToken::for_node_beside_replica().request(&keys.connection)?;
         addresses::append(&mut token.addresses, addresses::local_url(&self.replica_draft.settings)?);
         agent::set_up(&self.node, self.node_draft.clone(), self.options, Some(token))?;
 
