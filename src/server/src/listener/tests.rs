@@ -5,6 +5,10 @@ use axum::routing::any;
 use axum::{Extension, Router};
 use futures::{StreamExt, stream};
 use hyper::client::conn::http2::{self, SendRequest};
+use quilt_api_types::agents::PASSTHROUGH_PROTOCOL;
+use quilt_host::tls::authority::Authority;
+use quilt_host::tls::live::LiveCertificate;
+use quilt_host::{http, identity};
 use quilt_kube_api::{Api, ApiOptions, ClientConnection, RootKey};
 use quilt_proto::ReplicaId;
 use quilt_shares::Holder;
@@ -12,11 +16,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use super::*;
 
 /// A listener whose route `/api/hold` sends the first part of its response at once, and the second part when the test
-/// adds a permit to `finish`.
+/// adds a permit to `finish`. `/api/client` responds with the client's address.
 struct Fixture {
     services: Services,
     connections: Arc<Connections>,
@@ -64,11 +70,15 @@ impl Fixture {
             std::future::ready(Body::from_stream(parts.map(Ok::<_, std::io::Error>)))
         });
 
+        let client = any(async |Extension(ConnectInfo(client)): Extension<ConnectInfo<SocketAddr>>| {
+            format!("client {}.", client.ip())
+        });
+
         let server = Server::new(
             api,
             vec![quilt_kube_api::Mount {
-                serves: |path| path == "/api/hold",
-                router: Router::new().route("/api/hold", hold),
+                serves: |path| matches!(path, "/api/hold" | "/api/client"),
+                router: Router::new().route("/api/hold", hold).route("/api/client", client),
             }],
         );
 
@@ -91,7 +101,9 @@ impl Fixture {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let peer = Client { address, certificate: PeerCertificate::default(), http2: false };
         let task = tokio::spawn(async move {
-            serve_stream(&builder, stream, services, peer, connection, stop).await;
+            if let Some(passthrough) = serve_stream(&builder, stream, services, peer, connection, stop.clone()).await {
+                passthrough.serve(&builder, stop).await;
+            }
         });
         Some((client, task))
     }
@@ -120,11 +132,11 @@ impl Fixture {
     }
 }
 
-async fn read_until(client: &mut DuplexStream, text: &str) {
+async fn read_until(client: &mut (impl AsyncRead + Unpin), text: &str) {
     try_read_until(client, text).await.expect("the text arrives");
 }
 
-async fn try_read_until(client: &mut DuplexStream, text: &str) -> Result<(), String> {
+async fn try_read_until(client: &mut (impl AsyncRead + Unpin), text: &str) -> Result<(), String> {
     let mut read = String::new();
     while !read.contains(text) {
         let mut bytes = [0; 4096];
@@ -400,4 +412,98 @@ async fn large_headers_are_refused() {
         assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
         assert_eq!(answer.contains("limit of 1048576 bytes"), status == "431 ", "{answer}");
     }
+}
+
+const PASSTHROUGH: &str = "GET /api/agent/passthrough HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\n";
+
+/// A listener all of whose connections come from a trusted proxy.
+struct BehindProxy {
+    fixture: Fixture,
+    connector: TlsConnector,
+}
+
+impl BehindProxy {
+    async fn start(limits: ConnectionLimits) -> Self {
+        let authority = Authority::create("a CA").expect("a CA");
+        let pair = authority.issue(identity::serving_subject("replica", ["localhost".to_owned()].into()));
+        let acceptor = identity::acceptor(LiveCertificate::new(&pair.expect("issued")).expect("valid"));
+        let roots = http::certificates(&authority.pair().certificate).expect("valid");
+        let connector = Arc::new(quilt_agent::replicas::tls_config(&roots, &[]).expect("valid")).into();
+
+        let mut fixture = Fixture::start(limits).await;
+        let trusted = vec!["127.0.0.1/32".parse().expect("a network")];
+        fixture.services.proxies = Arc::new(Proxies { trusted, passthrough: Some(acceptor) });
+        Self { fixture, connector }
+    }
+
+    /// Upgrades a new connection with these further header lines.
+    async fn upgrade(&self, headers: &str) -> DuplexStream {
+        let request = format!("{PASSTHROUGH}upgrade: {PASSTHROUGH_PROTOCOL}\r\n{headers}\r\n");
+        let open = async || {
+            let mut client = self.fixture.send(&request).await;
+            try_read_until(&mut client, "101 Switching Protocols").await?;
+            Ok(client)
+        };
+        repeat_if_late(self.fixture.connections.limits.header, open).await
+    }
+
+    async fn pass_through(&self, headers: &str) -> TlsStream<DuplexStream> {
+        let name = "localhost".try_into().expect("a name");
+        self.connector.connect(name, self.upgrade(headers).await).await.expect("a handshake")
+    }
+}
+
+fn patient_limits() -> ConnectionLimits {
+    let long = Duration::from_secs(3600);
+    ConnectionLimits { handshake: long, header: long, idle: long, ..limits() }
+}
+
+/// Inside a passthrough no header is a proxy's, even if the client's address is that of a trusted proxy.
+#[tokio::test]
+async fn a_passthrough_keeps_its_address_and_contains_no_other() {
+    let proxy = BehindProxy::start(patient_limits()).await;
+
+    for (headers, expected) in [("x-forwarded-for: 192.0.2.1\r\n", "client 192.0.2.1."), ("", "client 127.0.0.1.")] {
+        let mut client = proxy.pass_through(headers).await;
+        let request = "GET /api/client HTTP/1.1\r\nhost: x\r\nx-forwarded-for: 198.51.100.7\r\n\r\n";
+        client.write_all(request.as_bytes()).await.expect("sent");
+        let mut response = [0; 4096];
+        let length = client.read(&mut response).await.expect("read");
+        let response = String::from_utf8_lossy(&response[..length]);
+        assert!(response.ends_with(expected), "{response}");
+
+        let nested = format!("{PASSTHROUGH}upgrade: {PASSTHROUGH_PROTOCOL}\r\n\r\n");
+        client.write_all(nested.as_bytes()).await.expect("sent");
+        let mut status = [0; 10];
+        client.read_exact(&mut status).await.expect("read");
+        assert_eq!(&status, b"HTTP/1.1 4");
+    }
+}
+
+/// A passthrough takes one slot, which it loses while it is idle and keeps while it is busy.
+#[tokio::test]
+async fn a_passthrough_counts_as_one_connection() {
+    let proxy = BehindProxy::start(ConnectionLimits { connections: 1, ..patient_limits() }).await;
+    let mut idle = proxy.pass_through("").await;
+
+    let mut busy = proxy.pass_through("").await;
+    let _closed_either_way = idle.read_to_end(&mut Vec::new()).await;
+    busy.write_all(b"GET /api/hold HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("sent");
+    read_until(&mut busy, "first").await;
+
+    assert!(proxy.fixture.connect().await.is_none(), "all are busy");
+}
+
+#[tokio::test]
+async fn a_silent_passthrough_ends_at_its_deadline_and_at_a_shutdown() {
+    let hasty = BehindProxy::start(ConnectionLimits { handshake: SHORT, ..patient_limits() }).await;
+    read_to_end(hasty.upgrade("").await).await;
+
+    let proxy = BehindProxy::start(patient_limits()).await;
+    let before_handshake = proxy.upgrade("").await;
+    let mut after_handshake = proxy.pass_through("").await;
+    proxy.fixture.stop.send_replace(true);
+
+    read_to_end(before_handshake).await;
+    let _closed_either_way = after_handshake.read_to_end(&mut Vec::new()).await;
 }
