@@ -251,6 +251,28 @@ async fn only_members_get_relay_connections() {
     replica.shutdown().await;
 }
 
+/// Tenants cause relay connections, whose handshakes wait for the runtime of the API.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_relay_connections_keep_no_peer_out() {
+    let authority = Authority::new();
+    let (replica, address, _silent) = one_of_three(&authority).await;
+    let stalled = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    replica.serve_relays(stalled.handle().clone(), |_stream| async {});
+
+    let mut waiting = Vec::new();
+    for _ in 0..100 {
+        let mut socket = in_time(TcpStream::connect(&address)).await.expect("connected");
+        socket.write_u8(Purpose::Relay.byte()).await.expect("written");
+        waiting.push(socket);
+    }
+
+    let tls = Tls::new(ReplicaId(2), authority.identity(ReplicaId(2))).expect("its own");
+    let hello = Hello { cluster: "here".into(), epoch: 5, from: 2, to: 1 };
+    in_time(connect_control(&tls, &address, &hello)).await.expect("accepted");
+    replica.shutdown().await;
+    stalled.shutdown_background();
+}
+
 /// A replica does not start with another replica's certificate.
 #[tokio::test]
 async fn a_replica_needs_its_own_certificate() {

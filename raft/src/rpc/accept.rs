@@ -28,6 +28,8 @@ use crate::transport::sockets::tls::{self, Tls};
 
 /// Maximum number of TLS handshakes at once.
 const HANDSHAKES_MAX: usize = 64;
+/// The same for relay connections. Tenants cause them, so they must not take the places of Raft's. Further ones are refused.
+const RELAY_HANDSHAKES_MAX: usize = 512;
 /// Maximum number of accepted connections that wait for a gRPC server to take them.
 const ACCEPTED_MAX: usize = 16;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,7 +72,8 @@ pub(crate) async fn listen(
         .serve_with_incoming(ReceiverStream::new(snapshot_streams));
     let snapshot_server = apart.spawn(snapshot_server);
 
-    let accepting = accept(listener, Acceptor { tls, service, data, snapshots, apart });
+    let relay_handshakes = Arc::new(tokio::sync::Semaphore::new(RELAY_HANDSHAKES_MAX));
+    let accepting = accept(listener, Acceptor { tls, service, data, snapshots, apart, relay_handshakes });
     let accepting = std::pin::pin!(accepting);
     let data_server = std::pin::pin!(data_server);
     match select(accepting, select(data_server, snapshot_server)).await {
@@ -104,6 +107,7 @@ struct Acceptor {
     data: mpsc::Sender<io::Result<PeerStream>>,
     snapshots: mpsc::Sender<io::Result<PeerStream>>,
     apart: tokio::runtime::Handle,
+    relay_handshakes: Arc<tokio::sync::Semaphore>,
 }
 
 async fn accept(listener: TcpListener, acceptor: Acceptor) {
@@ -174,13 +178,18 @@ impl Acceptor {
                 });
                 handshaking.await.map_err(io::Error::other)?
             }
-            Some(Purpose::Relay) => self.accept_relay(socket, permit).await,
+            Some(Purpose::Relay) => {
+                drop(permit);
+                self.accept_relay(socket).await
+            }
             None => Err(io::Error::other(format!("unknown connection purpose {first:#04x}"))),
         }
     }
 
     /// Passes a relay connection to the runtime of its server, if it comes from a member.
-    async fn accept_relay(self, socket: TcpStream, permit: tokio::sync::OwnedSemaphorePermit) -> io::Result<()> {
+    async fn accept_relay(self, socket: TcpStream) -> io::Result<()> {
+        let permit = Arc::clone(&self.relay_handshakes).try_acquire_owned();
+        let permit = permit.map_err(|_| io::Error::other("too many relay connections are being opened"))?;
         let server = self.service.peers.relay_server.read().clone();
         let server = server.ok_or_else(|| io::Error::other("this replica serves no relay connections yet"))?;
         relay::keep_alive(&socket)?;
