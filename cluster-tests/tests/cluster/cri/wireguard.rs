@@ -85,6 +85,17 @@ const LARGE_PACKETS: Step = (
     all_answer 1 2 3"#,
 );
 
+const NO_VXLAN: Step = (
+    "VXLAN from a peer is not unpacked, unless the rules for WireGuard are gone",
+    r#"send() { on 1 "printf '\x08\0\0\0\x00\x71\x75\0%064d' 0 > /dev/udp/10.0.0.102/4789"; }
+    unpacked() { on 3 grep quiltvx /proc/net/dev | { read -r _ _ packets _; echo "$packets"; }; }
+    is_unchanged() { [ "$(unpacked)" = "$before" ]; }
+    before=$(unpacked)
+    send; await answers 1 3; is_unchanged
+    on 3 nft flush chain ip quilt wireguard_arriving
+    send; await not is_unchanged"#,
+);
+
 const BOTH_KINDS: Step = (
     "the kernel's WireGuard is used if there is one, and talks to that of the agent",
     "if on 1 ip link add trial type wireguard; then
@@ -235,7 +246,7 @@ async fn sites_are_connected_and_encrypted() -> Result<()> {
 
         sites.check(&[CONNECTED]).await?;
         sites.check_with_capture(&[LARGE_PACKETS, BOTH_KINDS]).await?;
-        sites.check(&[REMOVAL]).await
+        sites.check(&[NO_VXLAN, REMOVAL]).await
     };
     sites.add_logs(test.await).await
 }

@@ -3,13 +3,16 @@
 
 use super::base::{hooked_chain, rules};
 use super::table::Object;
-use crate::layout::{Layout, POD_LINK_PREFIX, VXLAN_LINK, WIREGUARD_LINK};
+use crate::layout::{Layout, POD_LINK_PREFIX, VXLAN_ID, VXLAN_LINK, VXLAN_PORT, WIREGUARD_LINK};
 
 pub(super) fn objects(layout: &Layout) -> Vec<Object> {
     let pod_cidr = layout.pod_cidr;
+    let address = layout.node.address;
     let subnet = layout.node.subnet;
 
     let arriving = rules![
+        // Drop VXLAN before it is unpacked, because this table would not see the IPv6 inside.
+        "ip daddr {address} udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID} drop",
         "iifname \"{VXLAN_LINK}\" drop",
         "ip saddr {pod_cidr} iifname != \"{WIREGUARD_LINK}\" iifname != \"{POD_LINK_PREFIX}*\" iifname != \"lo\" drop",
     ];
