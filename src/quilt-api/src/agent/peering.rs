@@ -156,7 +156,6 @@ pub(super) fn contact(node: &StoredObject) -> Option<NodeContact> {
     let StoredPeering { reported, observed } = stored::read(&node.value)?;
 
     let mut addresses = list_own_addresses(&node.value);
-    // Whoever may change the Node can write the annotation too.
     addresses.extend(observed.into_iter().take(OBSERVED_MAX));
     Some(NodeContact {
         public_key: reported.public_key,
