@@ -485,7 +485,9 @@ async fn send_small_values(cluster: &Cluster, meter: &mut MemoryMeter) -> Result
             let method = method.to_uppercase().parse()?;
             let body = small_values(4_000_000);
             let expected = match operation["tags"][0].as_str() {
-                _ if ["joinReplica", "logIn"].iter().any(|id| operation["operationId"] == *id) => "status 401",
+                _ if ["admitHost", "joinReplica", "logIn"].iter().any(|id| operation["operationId"] == *id) => {
+                    "status 401"
+                }
                 // These routes take files of a restic repository, and the path in the request names no existing
                 // repository.
                 _ if template.contains("/restic/") => "status 404",
