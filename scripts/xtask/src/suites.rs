@@ -48,14 +48,14 @@ const ALWAYS: &str = "";
 const SUITES: &[Suite] = &[
     Suite {
         name: "simulation",
-        budget: 145,
+        budget: 110,
         phase: Phase::Late,
         tests: &[("simulation::simulation", "*"), (CLUSTER, "documentation::page::extend_simulation")],
         paths: "proto/* raft/* storage/* cluster-tests/simulation/* cluster-tests/seeds/*",
     },
     Suite {
         name: "chaos",
-        budget: 310,
+        budget: 305,
         phase: Phase::Early,
         tests: &[(CLUSTER, "chaos::* failover::* oracle::*")],
         paths: "proto/* raft/* storage/* cluster-tests/shim/* cluster-tests/src/chaos* cluster-tests/src/fault* \
@@ -64,21 +64,21 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "kubelet",
-        budget: 130,
+        budget: 120,
         phase: Phase::Early,
         tests: &[(CLUSTER, "differences::pods_* cri::a_node_has_*")],
         paths: "src/agent/* src/objects/differences.yaml cluster-tests/compare/node/* cluster-tests/src/compare/node/*",
     },
     Suite {
         name: "conformance",
-        budget: 175,
+        budget: 150,
         phase: Phase::Early,
         tests: &[(CLUSTER, "cri::conformance::*")],
         paths: "cluster-tests/conformance/*",
     },
     Suite {
         name: "storage",
-        budget: 150,
+        budget: 135,
         phase: Phase::Early,
         tests: &[(CLUSTER, "cri::volumes_of_* backups::pages::volumes::* volumes::recovery::*")],
         paths: "src/agent/src/plugins/csi/* src/agent/src/supervisor/volumes/* src/quilt-api/src/agent/* \
@@ -86,14 +86,14 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "containers",
-        budget: 265,
+        budget: 250,
         phase: Phase::Early,
         tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],
         paths: "src/agent/* src/network/* src/streams/* src/tls/* src/values/* cluster-tests/src/hosts/*",
     },
     Suite {
         name: "first cluster",
-        budget: 55,
+        budget: 90,
         phase: Phase::Early,
         tests: &[(CLUSTER, "first_cluster::*")],
         paths: "src/cli/src/setup* src/cli/src/agent* src/*add_on* src/network/* scripts/install.sh docs/start/one-host.md \
@@ -102,14 +102,14 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "browser",
-        budget: 210,
+        budget: 235,
         phase: Phase::Early,
         tests: &[(CLUSTER, "browser::* console::*")],
         paths: "src/server/console/* src/server/src/console/* cluster-tests/browser/*",
     },
     Suite {
         name: "benchmarks",
-        budget: 45,
+        budget: 40,
         phase: Phase::Early,
         tests: &[(CLUSTER, "benchmark::*")],
         paths: "cluster-tests/src/bench/* cluster-tests/examples/*",
@@ -132,7 +132,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "operation",
-        budget: 190,
+        budget: 255,
         phase: Phase::Late,
         tests: &[(
             CLUSTER,
@@ -153,14 +153,14 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "clients",
-        budget: 280,
+        budget: 290,
         phase: Phase::Late,
         tests: &[(CLUSTER, "*")],
         paths: "src/kube-api/* src/controllers/* src/objects/* src/quilt-api/* src/scheduler/* src/quilt-api-types/* src/values/* \
             cluster-tests/clients/* \
             cluster-tests/compare/* cluster-tests/projects/* cluster-tests/src/compare/*",
     },
-    Suite { name: "crates", budget: 260, phase: Phase::Late, tests: &[("*", "*")], paths: ALWAYS },
+    Suite { name: "crates", budget: 235, phase: Phase::Late, tests: &[("*", "*")], paths: ALWAYS },
 ];
 
 /// One test of each costly kind, which the quick form runs if that takes no large download.
