@@ -60,8 +60,8 @@ pub(crate) async fn follow(
             probes.end_round(&answered, begun.into_std());
         }
 
-        let patience = Duration::from_secs(cluster.borrow().node_timeout_secs.into()) + MARGIN;
-        let unreachable = probes.judge(patience, begun.into_std());
+        let silence_max = Duration::from_secs(cluster.borrow().node_timeout_secs.into()) + MARGIN;
+        let unreachable = probes.judge(silence_max, begun.into_std());
         let before =
             result.send_replace(Reachability { silent: probes.list_silent(), unreachable: unreachable.clone() });
         if let Some(now) = unreachable.filter(|now| *now != before.unreachable.unwrap_or_default()) {

@@ -97,14 +97,14 @@ impl Probes {
         self.peers.values().filter(|peer| peer.silence.is_some()).map(|peer| peer.target.subnet).collect()
     }
 
-    /// Returns the ready peers that have been silent for `patience`, and have not recovered since.
+    /// Returns the ready peers that have been silent for `silence_max`, and have not recovered since.
     ///
     /// Returns `None` until that is known for every peer, so that a restart of the agent does not clear the condition.
-    pub(super) fn judge(&mut self, patience: Duration, now: Instant) -> Option<UnreachablePeers> {
+    pub(super) fn judge(&mut self, silence_max: Duration, now: Instant) -> Option<UnreachablePeers> {
         let mut unreachable = UnreachablePeers::default();
         let mut is_complete = true;
         for (name, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.target.is_ready) {
-            let is_lost = peer.silence.is_some_and(|(misses, since)| misses >= IN_A_ROW && now - since >= patience);
+            let is_lost = peer.silence.is_some_and(|(misses, since)| misses >= IN_A_ROW && now - since >= silence_max);
             peer.is_unreachable = is_lost || (peer.is_unreachable && peer.answers < IN_A_ROW);
             is_complete &= peer.is_unreachable || peer.answers > 0;
 
@@ -125,7 +125,7 @@ impl Probes {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const SILENCE_MAX: Duration = Duration::from_secs(60);
     /// The rounds after which a peer that has been silent from the start is reported.
     const ROUNDS: usize = 31;
 
@@ -156,7 +156,7 @@ mod tests {
                 let asked = self.probes.begin_round();
                 assert!(asked.len() <= 2 * BATCH);
                 self.probes.end_round(&asked.into_iter().filter(|server| answers(server.port())).collect(), self.now);
-                report = self.probes.judge(PATIENCE, self.now);
+                report = self.probes.judge(SILENCE_MAX, self.now);
                 self.now += Duration::from_secs(2);
             }
             report
