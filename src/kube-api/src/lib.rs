@@ -58,6 +58,7 @@ pub const POOLS: &[quilt_shares::PoolSpec] = &[
     gate::pools::RESPONSES,
     gate::pools::WATCH_STATE,
     kubernetes::WATCH_EVENTS,
+    store::candidates::LIST_CACHE,
     kubernetes::documents::DOCUMENTS,
     kubernetes::streaming::STREAMS,
     kubernetes::context::RESTORES,

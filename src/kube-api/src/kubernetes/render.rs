@@ -26,6 +26,7 @@ pub(crate) use crate::http::headers::warn;
 use crate::http::negotiate::{Encoding, Form, Shape};
 use crate::http::problem::Problem;
 use crate::kubernetes::request::KubeRequest;
+use crate::store::candidates::Style;
 use crate::store::records;
 use crate::store::seal::RootKey;
 
@@ -103,9 +104,9 @@ impl Renderer {
         }
     }
 
-    /// Returns the bytes between two items of a list.
-    pub(crate) fn separator(&self) -> &'static [u8] {
-        if self.form.encoding == Encoding::Protobuf { b"" } else { b"," }
+    /// Returns what the protobuf form of an item depends on, besides its record.
+    pub(crate) fn style(&self) -> Style {
+        (self.kind.schema, self.form.shape)
     }
 
     /// Appends a record as an item of a list, or as a row of a Table.

@@ -35,7 +35,7 @@ use quilt_values::timestamp::Timestamp;
 
 use self::agent_networks::AgentNetworks;
 use self::api_only::ApiOnly;
-use self::candidates::AttributeIndexes;
+use self::candidates::{AttributeIndexes, LIST_CACHE, ListCache};
 use self::cluster_kinds::ParsedDefinitions;
 use self::index::Indexes;
 pub use self::objects::*;
@@ -64,12 +64,14 @@ pub struct Store {
     pub api_only: Option<ApiOnly>,
     agent_networks: Indexes<AgentNetworks>,
     pub(crate) attribute_indexes: AttributeIndexes,
+    list_cache: ListCache,
     pub(crate) definitions: ParsedDefinitions,
 }
 
 impl Store {
     pub fn new(replica: Replica, root_key: RootKey, deadline: Duration, parsers: Parsers) -> Self {
         Self {
+            list_cache: ListCache::new(replica.pools().open(LIST_CACHE)),
             replica,
             root_key,
             deadline,

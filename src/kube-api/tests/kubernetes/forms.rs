@@ -135,6 +135,43 @@ async fn a_list_in_protobuf_may_be_larger_than_what_is_kept_in_memory() {
     assert_eq!(sizes, [1_000_000; 42]);
 }
 
+/// The first list is read from the store, the second fills the cache of lists, and the later ones use it.
+#[tokio::test]
+async fn repeated_lists_have_the_same_bytes_until_an_object_changes() {
+    let plane = Plane::start().await;
+    for number in 0..400 {
+        let map = json!({"metadata": {"name": format!("m{number:03}")}, "data": {"a": "x".repeat(1_000)}});
+        plane.post(CONFIG_MAPS, &map).await.expect(201);
+    }
+    let list = async |accept: &str| plane.get_as(CONFIG_MAPS, accept).await.bytes;
+    let count_cached = || {
+        let pools = plane.replica.pools().measure();
+        pools.iter().find(|pool| pool.spec.name == "list_cache").expect("a pool").used
+    };
+
+    let first = list(PROTOBUF).await;
+    assert!(count_cached() < 10_000);
+    for _ in 0..3 {
+        assert!(list(PROTOBUF).await == first);
+    }
+    assert!(count_cached() > 50_000);
+
+    let changed = json!({"metadata": {"name": "m350"}, "data": {"changed": "yes"}});
+    plane.delete(&format!("{CONFIG_MAPS}/m350"), &Value::Null).await.expect(200);
+    plane.delete(&format!("{CONFIG_MAPS}/m370"), &Value::Null).await.expect(200);
+    let changed = plane.post(CONFIG_MAPS, &changed).await.expect(201);
+
+    let whole = decode(&list(PROTOBUF).await);
+    let items = whole["items"].as_array().expect("items");
+    let find = |name: &str| items.iter().find(|item| item["metadata"]["name"] == name);
+    assert_eq!(find("m350").expect("listed")["data"], changed["data"]);
+    assert_eq!(find("m370"), None);
+    assert!(whole == plane.get(CONFIG_MAPS).await.expect(200));
+
+    let partial = decode(&list(&METADATA.replace("Metadata;", "MetadataList;")).await);
+    assert!(partial["items"].as_array().expect("items").iter().all(|item| item.get("data").is_none()));
+}
+
 #[tokio::test]
 async fn clients_that_prefer_protobuf_get_it_for_the_kinds_of_kubernetes() {
     let plane = Plane::defined().await;

@@ -14,7 +14,7 @@ use futures::{StreamExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use quilt_proto::{Key, KeyPrefix, Record};
-use quilt_raft::{Limit, ReadError, View};
+use quilt_raft::{Limit, Page, ReadError, View};
 use quilt_values::status::Status;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ use crate::http::query::{ListOptions, ReadAt};
 use crate::kubernetes::render::{Renderer, include, respond};
 use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::selection::Selection;
-use crate::store::candidates::Candidates;
+use crate::store::candidates::{Candidates, Listing};
 use crate::write::conversion::Hook;
 
 /// The most records and bytes of one read from the state. They are limited because a read blocks its thread, and its
@@ -35,6 +35,9 @@ pub(crate) const PAGE: Limit = Limit { records: 500, bytes: 64 << 10 };
 
 /// The first read of a list is shorter, so that the response begins soon.
 const FIRST_PAGE: Limit = Limit { records: 50, ..PAGE };
+
+/// Room for the end of a list in its last chunk, unless that has a `continue` token.
+const TAIL_BYTES: usize = 64;
 
 /// The most bytes that are read to compute `remainingItemCount`. That field is optional, so it is left out if the
 /// remaining objects are larger.
@@ -149,7 +152,8 @@ pub(super) async fn respond_with_list(
     let left = (limit > 0).then_some(limit);
     let hook = request.conversion_hook();
 
-    let candidates = selection.candidates(request, view.clone(), prefix.clone());
+    let listing = if after.is_some() { Listing::Continued } else { Listing::New };
+    let candidates = selection.candidates(request, view.clone(), prefix.clone()).with_cache(listing);
     let until = request.api.replica.cluster_time_ms() + TOKEN_MS;
     let mut pages = ListReader {
         view,
@@ -234,9 +238,26 @@ fn continue_after(after: &Key, rv: u64, left: Option<u64>) -> Token {
 }
 
 impl ListReader {
-    /// Reads and renders the next objects. `limit` applies both to the stored and to the rendered bytes, since defaults
-    /// can make objects larger.
+    /// Reads the next objects and renders them as JSON. `limit` applies both to the stored and to the rendered bytes,
+    /// since defaults can make objects larger.
     async fn read_chunk(&mut self, limit: Limit) -> Result<Bytes, Problem> {
+        let page = self.read_page(limit).await?;
+
+        // The buffer is allocated at once, because growing it would copy the page several times.
+        let stored_bytes: usize = page.records.iter().map(|(_, record)| record.value.len() + 1).sum();
+        let mut out = BytesMut::with_capacity(stored_bytes + TAIL_BYTES);
+        self.select(&page, limit, |reader, _, record| {
+            if reader.has_items {
+                out.extend_from_slice(b",");
+            }
+            reader.renderer.item(record, &mut out)?;
+            Ok(out.len())
+        })?;
+        Ok(out.freeze())
+    }
+
+    /// Reads the next records that the selectors may match, in the API version of the request.
+    async fn read_page(&mut self, limit: Limit) -> Result<Page, Problem> {
         let page = self.candidates.page(self.after.as_ref(), limit).await;
         let mut page = page.map_err(|error| self.read_error(error))?;
         let last = page.records.len();
@@ -247,38 +268,52 @@ impl ListReader {
             let count = left.and_then(|left| usize::try_from(left).ok()).map_or(last, |left| left.min(last));
             Box::pin(hook.records(&mut page.records[..count])).await?;
         }
+        Ok(page)
+    }
 
-        // The buffer is allocated at once, because growing it would copy the page several times.
-        let mut out = BytesMut::with_capacity(page.records.iter().map(|(_, record)| record.value.len() + 1).sum());
+    /// Passes the selected records of a page to `write`, and moves on behind them. `write` returns the bytes that it
+    /// has written so far. Once they exceed `limit`, the rest of the page is left to the next read.
+    fn select(
+        &mut self,
+        page: &Page,
+        limit: Limit,
+        mut write: impl FnMut(&Self, &Key, &Record) -> Result<usize, Problem>,
+    ) -> Result<(), Problem> {
+        let mut written = 0;
         for (at, (key, record)) in page.records.iter().enumerate() {
             if self.selection.matches(key, record)? {
-                self.write(record, &mut out)?;
+                written = write(self, key, record)?;
+                self.has_items = true;
                 self.left = self.left.map(|left| left - 1);
             }
 
-            self.after = Some(key.clone());
             if let Remaining::Known(count) = &mut self.remaining {
                 // Saturate, because a list that continues on a later state may find more objects than were counted.
                 *count = count.saturating_sub(1);
             }
 
+            let is_last = at + 1 == page.records.len();
+            if is_last || self.left == Some(0) || written > limit.bytes {
+                self.after = Some(key.clone());
+            }
+
             if self.left == Some(0) {
                 // Ask whether any record follows, whether the selectors match it or not. Only some replicas have an
                 // index for these selectors, and all replicas must give the same answer.
-                let more = if at + 1 < last { Ok(true) } else { self.candidates.has_records_after(key) };
+                let more = if is_last { self.candidates.has_records_after(key) } else { Ok(true) };
                 let more = more.map_err(|error| self.read_error(error))?;
                 self.state = if more { ReadState::Full } else { ReadState::End };
-                return Ok(out.freeze());
+                return Ok(());
             }
-            if out.len() > limit.bytes {
-                return Ok(out.freeze());
+            if written > limit.bytes {
+                return Ok(());
             }
         }
 
         if !page.more {
             self.state = ReadState::End;
         }
-        Ok(out.freeze())
+        Ok(())
     }
 
     /// Converts the error of a read. If the snapshot was compacted in the middle of a list, the 410 has a token that
@@ -294,14 +329,6 @@ impl ListReader {
             }
             (error, _) => error.into(),
         }
-    }
-
-    fn write(&mut self, record: &Record, out: &mut BytesMut) -> Result<(), Problem> {
-        if self.has_items {
-            out.extend_from_slice(self.renderer.separator());
-        }
-        self.has_items = true;
-        self.renderer.item(record, out)
     }
 
     fn metadata(&self) -> Result<Value, Problem> {
@@ -377,7 +404,10 @@ fn stream_body(
 
 fn render_head(pages: Box<ListReader>, first: &Bytes) -> Result<(Bytes, NextChunk), Problem> {
     let metadata = if pages.left.is_none() { Some(pages.metadata()?) } else { None };
-    let mut chunk = BytesMut::from(pages.renderer.list_head(metadata.as_ref()).as_bytes());
+    let head = pages.renderer.list_head(metadata.as_ref());
+
+    let mut chunk = BytesMut::with_capacity(head.len() + first.len() + TAIL_BYTES);
+    chunk.extend_from_slice(head.as_bytes());
     chunk.extend_from_slice(first);
     finish(pages, chunk)
 }

@@ -4,7 +4,10 @@
 //!
 //! An index only names keys. Their records are read from the list's *view*, its snapshot of the state, and the caller
 //! matches them against the selector. So a needless candidate costs time and never changes an answer.
+//!
+//! A large resource that is listed repeatedly is read through the [`ListCache`].
 
+mod cache;
 mod index;
 mod indexes;
 mod postings;
@@ -16,6 +19,8 @@ use quilt_objects::views::select::stored::Term;
 use quilt_proto::{Key, KeyPrefix};
 use quilt_raft::{Limit, Page, ReadError, View};
 
+use self::cache::CachedResource;
+pub(crate) use self::cache::{LIST_CACHE, ListCache, Listing, Style};
 use self::index::{AttributeIndex, Effort, IndexSubject, KeyBatch};
 pub(crate) use self::indexes::AttributeIndexes;
 use crate::store::Store;
@@ -43,6 +48,15 @@ pub(crate) struct Candidates {
     /// Whether this request has built an index. It builds at most one; the next request with this selector may add
     /// another.
     has_built: bool,
+    cache: CacheUse,
+}
+
+#[derive(Clone)]
+enum CacheUse {
+    None,
+    /// The cache is opened once the resource turns out to be large.
+    IfLarge(Listing),
+    Open(Arc<CachedResource>),
 }
 
 /// Where the next records come from.
@@ -69,7 +83,29 @@ impl Candidates {
 
         let store = Arc::clone(store);
         let source = RecordSource::Undecided;
-        Self { store, view, prefix, terms, source, read: 0, is_large: false, has_built: false }
+        Self { store, view, prefix, terms, source, read: 0, is_large: false, has_built: false, cache: CacheUse::None }
+    }
+
+    /// Lets the reader use the cache of lists.
+    pub(crate) fn with_cache(self, listing: Listing) -> Self {
+        Self { cache: CacheUse::IfLarge(listing), ..self }
+    }
+
+    pub(crate) fn cache(&self) -> Option<&CachedResource> {
+        if let CacheUse::Open(cache) = &self.cache { Some(cache) } else { None }
+    }
+
+    /// Opens the cache as soon as the resource is known to be large: by the records read so far, by having an index, or
+    /// by needing several pages.
+    fn open_cache(&mut self) {
+        let CacheUse::IfLarge(listing) = self.cache else { return };
+        if !self.is_large && listing == Listing::New && !matches!(self.source, RecordSource::Index(_)) {
+            return;
+        }
+
+        let tenant = self.store.replica.find_holder(self.prefix.cluster_part());
+        let opened = resource_of(&self.prefix).and_then(|all| self.store.list_cache.open(&all, &tenant, listing));
+        self.cache = opened.map_or(CacheUse::None, CacheUse::Open);
     }
 
     /// Reads the next page, like [`View::scan`]. `after` must not go back from one call to the next.
@@ -86,15 +122,14 @@ impl Candidates {
         }
 
         loop {
+            self.open_cache();
             let page = match &self.source {
-                RecordSource::Undecided if self.terms.is_empty() => {
-                    self.view.scan(&self.prefix, after.as_ref(), limit)?
-                }
+                RecordSource::Undecided if self.terms.is_empty() => self.scan(after.as_ref(), limit)?,
                 RecordSource::Undecided => {
                     self.source = Box::pin(self.choose_source(after.clone())).await?;
                     continue;
                 }
-                RecordSource::Scan => self.view.scan(&self.prefix, after.as_ref(), limit)?,
+                RecordSource::Scan => self.scan(after.as_ref(), limit)?,
                 RecordSource::Index(batch) => {
                     let page = self.read_batch(batch, after.as_ref(), limit)?;
                     if page.records.is_empty() && page.more {
@@ -117,15 +152,28 @@ impl Candidates {
         Ok(!self.view.scan(&self.prefix, Some(after), Limit { records: 1, bytes: 1 })?.records.is_empty())
     }
 
+    fn scan(&self, after: Option<&Key>, limit: Limit) -> Result<Page, ReadError> {
+        match self.cache() {
+            Some(cache) => cache.scan(&self.view, &self.prefix, after, limit),
+            None => self.view.scan(&self.prefix, after, limit),
+        }
+    }
+
     fn read_batch(&self, batch: &KeyBatch, after: Option<&Key>, limit: Limit) -> Result<Page, ReadError> {
         // Fail if the view can no longer be read, even if the batch is empty and so no record would be read.
         self.view.check_readable(self.prefix.cluster_part())?;
+
+        let cached = self.cache().map(|cache| cache.at(&self.view)).transpose()?;
+        let get = |key| match &cached {
+            Some(cached) => cached.get(key),
+            None => self.view.get(key),
+        };
 
         let mut records = Vec::new();
         let mut bytes = 0;
         let mut keys = batch.keys[batch.keys.partition_point(|key| Some(key) <= after)..].iter();
         for key in keys.by_ref() {
-            let Some(record) = self.view.get(key)? else { continue };
+            let Some(record) = get(key)? else { continue };
             bytes += record.value.len();
             records.push((key.clone(), record));
             if records.len() >= limit.records || bytes >= limit.bytes {
@@ -200,11 +248,13 @@ impl Candidates {
     }
 }
 
-/// Deletes the indexes that are no longer used, and those of deleted clusters, until `stop` completes.
+/// Deletes the indexes and cached records that are no longer used, and those of deleted clusters, until `stop` completes.
 pub async fn delete_unused_indexes(store: Arc<Store>, stop: impl Future<Output = ()>) {
     tokio::pin!(stop);
     while tokio::time::timeout(CLEANUP_INTERVAL, &mut stop).await.is_err() {
-        store.attribute_indexes.delete_unused(&store.replica.own_view());
+        let view = store.replica.own_view();
+        store.attribute_indexes.delete_unused(&view);
+        store.list_cache.delete_unused(&view);
     }
 }
 
