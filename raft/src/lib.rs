@@ -67,6 +67,7 @@ pub use disk::parts::Parts;
 pub use disk::snapshot::{SnapshotFailed, SnapshotHome, SnapshotSink, SnapshotSource, WantedFile};
 pub use disk::space::{DISK_RESERVE, DISK_RESERVE_BYTES, Room, disk_reserve};
 pub use election::leadership::Leadership;
+pub use election::loading::{Loading, LoadingGuard};
 pub use leader::feature_level::{LevelHold, refusal as feature_level_refusal};
 pub use quilt_state::feature::{Feature, SUPPORTED as FEATURE_LEVEL_SUPPORTED};
 pub use quilt_state::limits::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
@@ -100,6 +101,8 @@ pub const POOLS: &[quilt_shares::PoolSpec] = &[
     CONTROLLER_THREADS,
     #[cfg(not(simulated))]
     replica::shares::runner_pools::CLUSTER_CHECKS,
+    #[cfg(not(simulated))]
+    replica::shares::runner_pools::PRELOAD_STEPS,
     #[cfg(not(simulated))]
     replica::shares::runner_pools::RESYNC_STEPS,
 ];

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_proto::{Key, Op, Txn};
+use quilt_proto::{Key, Op, ReplicaId, Txn};
 use quilt_raft_simulated::Consistency;
 use quilt_raft_simulated::model::{World, now_ns, sleep};
 
@@ -199,6 +199,78 @@ pub fn leaders_die_ahead_of_a_follower(seed: u64, times: usize) -> Cost {
         }
         Some(())
     })
+}
+
+/// What happens to a leader while one of its followers is loading its indexes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    Dies,
+    /// Its process dies just after a write that only the loading follower has.
+    DiesAheadOfTheLoaded,
+    /// Its process dies while the other follower is loading too.
+    DiesWhileAllLoad,
+    /// Its host stands still, so no connection is reset.
+    FallsSilent,
+    /// It transfers leadership to a voter of its own choice.
+    HandsOver,
+    /// An operator transfers leadership to the loading follower.
+    HandsOverToTheLoading,
+}
+
+/// Lets the leader be lost `times` times while a restarted follower is loading its indexes: alternately the follower
+/// with the lower and with the higher id. Also returns how often a loading replica leads one second later.
+#[must_use]
+pub fn leaders_are_lost_during_loading(seed: u64, times: usize, loss: Loss) -> (Cost, usize) {
+    let mut loading_leaders = 0;
+    let cost = drill(seed, async |drill| {
+        for time in 0..times {
+            let leader = drill.leader().await;
+            let mut followers = drill.sim.nodes();
+            followers.retain(|node| node.id != leader.id);
+            followers.rotate_left(time % 2);
+            let [restarted, other] = followers.as_slice() else { return None };
+
+            let _loading = restarted.loading.begin();
+            let _other_loading = (loss == Loss::DiesWhileAllLoad).then(|| other.loading.begin());
+            restarted.crash(CrashKind::Process, &drill.sim);
+            restarted.start(&drill.sim);
+            sleep(Duration::from_secs(4)).await;
+
+            if loss == Loss::DiesAheadOfTheLoaded {
+                drill.sim.net.cut(leader.id, other.id);
+                drill.write(&leader, now_ms()).await?;
+                drill.cost.writes_ms.pop();
+            }
+
+            let lost = now_ms();
+            let (host, replica) = leader.replica()?;
+            match loss {
+                Loss::Dies | Loss::DiesAheadOfTheLoaded | Loss::DiesWhileAllLoad => {
+                    leader.crash(CrashKind::Process, &drill.sim);
+                }
+                Loss::FallsSilent => host.pause(),
+                Loss::HandsOver | Loss::HandsOverToTheLoading => {
+                    let to = (loss == Loss::HandsOverToTheLoading).then_some(ReplicaId(restarted.id));
+                    run_on(&host, async move { replica.admin().transfer_leadership(to).await }).await?.ok()?;
+                }
+            }
+            sleep(Duration::from_millis(1)).await;
+            drill.sim.net.heal_all();
+            drill.write(other, lost).await?;
+
+            sleep(Duration::from_millis((lost + 1_000).saturating_sub(now_ms()))).await;
+            loading_leaders += followers.iter().filter(|node| node.leads() && node.loading.is_loading()).count();
+
+            if loss == Loss::FallsSilent {
+                host.resume();
+            }
+            leader.start(&drill.sim);
+            sleep(Duration::from_secs(2)).await;
+        }
+        Some(())
+    });
+
+    (cost, loading_leaders)
 }
 
 /// Resets all connections of each replica in turn, `times` times with `pause` in between, and then writes through it.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quilt_proto::ReplicaId;
 use quilt_raft_simulated::model::Host;
-use quilt_raft_simulated::{Listener, Options, PeerIdentity, Replica, StopReason, TransportOptions};
+use quilt_raft_simulated::{Listener, Loading, Options, PeerIdentity, Replica, StopReason, TransportOptions};
 use quilt_test_support::Rng;
 
 use crate::disk::{CrashKind, Disk, FAILED_SYNC, SyncModel};
@@ -23,6 +23,8 @@ pub(crate) struct Node {
     pub(crate) id: u64,
     pub(crate) address: String,
     pub(crate) disk: Disk,
+    /// The simulation has no indexes. A drill makes the replica count as loading them.
+    pub(crate) loading: Loading,
     rng: Mutex<Rng>,
     up: Mutex<Option<RunningMachine>>,
 }
@@ -42,7 +44,7 @@ impl Node {
         disk.set_sync_model(SyncModel { sync_us: sim.plan.sync_us, fail_next: false });
         let rng = Mutex::new(rng);
         let up = Mutex::default();
-        Arc::new(Self { id, address: format!("replica-{id}:1"), disk, rng, up })
+        Arc::new(Self { id, address: format!("replica-{id}:1"), disk, loading: Loading::default(), rng, up })
     }
 
     /// Whether its replica has stopped by itself.
@@ -99,6 +101,7 @@ impl Node {
             let plan = &sim.plan;
             let options = Options {
                 checks_contact: true,
+                loading: node.loading.clone(),
                 peers: sim.nodes().iter().map(|peer| (ReplicaId(peer.id), peer.address.clone())).collect(),
                 log_keep_bytes: plan.log_keep_bytes,
                 event_ring_bytes: plan.event_ring_bytes,

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use simulation::drill::Loss;
 use simulation::seeds::kept;
 use simulation::{Fault, Lasting, Options, Pace, drill, mutants, run, simulate};
 
@@ -203,6 +204,29 @@ fn a_killed_leader_is_replaced_at_once() {
     assert_eq!(cost.elections, 20, "{cost:?}");
     assert_eq!(cost.reads_ms.len(), 20, "{cost:?}");
     assert!(cost.writes_ms.iter().chain(&cost.reads_ms).all(|ms| *ms <= 30), "{cost:?}");
+}
+
+/// A follower that has its indexes replaces the leader rather than one that is loading them. A loading follower is
+/// elected with little delay if only it can win, and then hands over unless all are loading or an operator chose it.
+#[test]
+fn a_replica_with_its_indexes_is_preferred() {
+    const TIMES: usize = 10;
+
+    for (loss, elections, loading_leaders, write_ms_max) in [
+        (Loss::Dies, 10, 0, 30),
+        (Loss::DiesAheadOfTheLoaded, 20, 0, 80),
+        (Loss::DiesWhileAllLoad, 10, TIMES, 30),
+        (Loss::FallsSilent, 10, 0, 600),
+        (Loss::HandsOver, 10, 0, 150),
+        (Loss::HandsOverToTheLoading, 10, TIMES, 150),
+    ] {
+        let (cost, found) = drill::leaders_are_lost_during_loading(1, TIMES, loss);
+        assert_eq!(cost.violation, None, "{loss:?}");
+        assert_eq!(cost.writes_ms.len(), TIMES, "{loss:?}: {cost:?}");
+        assert_eq!(found, loading_leaders, "{loss:?}: {cost:?}");
+        assert_eq!(cost.elections, elections, "{loss:?}: {cost:?}");
+        assert!(cost.writes_ms.iter().all(|ms| *ms <= write_ms_max), "{loss:?}: {cost:?}");
+    }
 }
 
 /// Resets of a living leader's connections, or of a follower's, cause no election, whether they are rare or frequent.

@@ -122,6 +122,8 @@ impl<R: ClusterRunner> Audited<R> {
 impl<R: ClusterRunner> ClusterRunner for Audited<R> {
     type Message = R::Message;
 
+    const TIMED_RESOURCES: &[(&str, &str)] = R::TIMED_RESOURCES;
+
     fn list_prefixes(cluster: &str) -> Result<Vec<KeyPrefix>, KeyError> {
         R::list_prefixes(cluster)
     }

@@ -21,6 +21,7 @@ use quilt_proto::Record;
 
 use crate::base::host::watch;
 use crate::base::types::TypeConfig;
+use crate::election::loading::Loading;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
@@ -54,6 +55,7 @@ pub struct ClusterMemory {
     set_aside: watch::Sender<()>,
     /// The number of runners that exist, by their kind (controllers or scheduler).
     pub(crate) runners: Family<[(&'static str, &'static str); 1], Gauge>,
+    loading: Loading,
 }
 
 #[derive(Default)]
@@ -80,6 +82,7 @@ impl ClusterMemory {
             estimated_bytes: AtomicU64::new(0),
             set_aside: watch::Sender::new(()),
             runners: Family::default(),
+            loading: Loading::default(),
         })
     }
 
@@ -87,6 +90,12 @@ impl ClusterMemory {
     #[must_use]
     pub fn unlimited() -> Arc<Self> {
         Self::new(u64::MAX, || None)
+    }
+
+    /// Says whether the runners that share this memory are still loading their indexes after the start.
+    #[must_use]
+    pub const fn loading(&self) -> &Loading {
+        &self.loading
     }
 
     const fn share(&self, percent: u64) -> u64 {
@@ -188,6 +197,8 @@ impl ClusterMemory {
             "Clusters whose index this replica keeps in memory",
             self.runners.clone(),
         );
+        let help = "Whether this replica is still loading its indexes after its start";
+        registry.register("quiltd_indexes_loading", help, ConstGauge::new(u64::from(self.loading.is_loading())));
     }
 
     /// Whether the cluster must have no runners now.

@@ -5,6 +5,7 @@
 //! disabled) or *set aside* (its index does not fit into memory).
 //!
 //! - [`task`]: the life of one cluster's runner.
+//! - [`preload`]: which indexes a replica loads after its start, and in which order.
 //! - [`changes`] and [`inbox`]: what a runner receives.
 //! - [`cluster_memory`]: keeps all indexes within the memory of the process.
 //! - [`audit`]: checks an index in property tests.
@@ -13,6 +14,7 @@ mod audit;
 mod changes;
 pub(crate) mod cluster_memory;
 mod inbox;
+mod preload;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -38,12 +40,14 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 pub use audit::{Audit, AuditStep};
 pub use changes::{Changes, Turn};
 pub use inbox::{RunRequests, RunnerInbox};
+use preload::PendingPreload;
 use task::{Cause, Common, Task};
 
 use crate::base::error::{ReadError, WatchError};
 use crate::base::leader_id::LeaderId;
 use crate::base::types::TypeConfig;
 use crate::cluster_runners::cluster_memory::{CacheSize, ClusterMemory};
+use crate::election::loading::LoadingGuard;
 use crate::replica::Replica;
 use crate::state::hub::{Batch, EventStream};
 use crate::state::view::Consistency;
@@ -66,6 +70,11 @@ const CHECK_AFTER: Duration = Duration::from_millis(500);
 pub trait ClusterRunner: Send + 'static {
     /// The type of the messages that the runner can be sent.
     type Message: Send + 'static;
+
+    /// The API groups and resources whose objects can make [`ClusterRunner::has_timed_objects`] true. A replica that
+    /// starts does not load the index of a small cluster without such objects.
+    const TIMED_RESOURCES: &[(&str, &str)] =
+        &[("", "nodes"), ("", "pods"), ("batch", "cronjobs"), ("autoscaling", "horizontalpodautoscalers")];
 
     /// The prefixes of the records that the index is made of.
     ///
@@ -156,6 +165,8 @@ pub struct ClusterRunners<M> {
     /// tasks of clusters without recent changes wait for this signal instead of `leader`.
     check_due: watch::Sender<()>,
     running: Mutex<HashMap<String, RunnerHandle<M>>>,
+    /// Keeps the replica loading until the clusters have been listed for the first time.
+    starting: Mutex<Option<LoadingGuard>>,
 }
 
 /// What the stored records of clusters and tenants say about which clusters are served, and the feature level (the
@@ -218,6 +229,7 @@ impl<M: Send + 'static> ClusterRunners<M> {
         Self {
             name,
             messages_max,
+            starting: Mutex::new(Some(memory.loading().begin())),
             memory,
             idle_after: IDLE_AFTER,
             check_after: CHECK_AFTER,
@@ -322,21 +334,22 @@ impl<M: Send + 'static> ClusterRunners<M> {
         })
         .await?;
 
-        let update = |cluster: &str, directory: &Directory, now: Instant, cause: Cause| {
-            match directory.active(cluster) {
-                Some(record) if !self.memory.is_aside(cluster, now) => {
-                    return self.keep(cluster, record, common, cause);
+        let update =
+            |cluster: &str, directory: &Directory, now: Instant, cause: Cause, preload: Option<PendingPreload>| {
+                match directory.active(cluster) {
+                    Some(record) if !self.memory.is_aside(cluster, now) => {
+                        return self.keep(cluster, record, common, cause, preload);
+                    }
+                    Some(_) => {}
+                    None => self.memory.forget(cluster),
                 }
-                Some(_) => {}
-                None => self.memory.forget(cluster),
-            }
 
-            // The cluster is deleted, paused or set aside, so its task stops.
-            let runner = self.running.lock().remove(cluster);
-            if runner.is_some() {
-                stopped(cluster);
-            }
-        };
+                // The cluster is deleted, paused or set aside, so its task stops.
+                let runner = self.running.lock().remove(cluster);
+                if runner.is_some() {
+                    stopped(cluster);
+                }
+            };
 
         let mut set_aside = self.memory.subscribe();
         // When all clusters were last updated. `None` if such an update is due.
@@ -344,8 +357,10 @@ impl<M: Send + 'static> ClusterRunners<M> {
         loop {
             let at = updated.unwrap_or_else(TypeConfig::now);
             if updated.is_none() {
+                let starting = self.starting.lock().take();
+                let preload = starting.map(|loading| preload::track(self.name, loading, preload::LOADING_MAX));
                 for cluster in directory.clusters.keys() {
-                    update(cluster, &directory, at, Cause::Check);
+                    update(cluster, &directory, at, Cause::Preload, preload.clone());
                 }
                 updated = Some(at);
             }
@@ -385,7 +400,7 @@ impl<M: Send + 'static> ClusterRunners<M> {
                             Some(record) => directory.clusters.insert(cluster.to_owned(), record.value.clone()),
                             None => directory.clusters.remove(cluster),
                         };
-                        update(cluster, &directory, TypeConfig::now(), Cause::Change);
+                        update(cluster, &directory, TypeConfig::now(), Cause::Change, None);
                     }
                 }
                 Select4::Fourth(()) => {
@@ -407,6 +422,7 @@ impl<M: Send + 'static> ClusterRunners<M> {
         record: &Bytes,
         common: &Arc<Common<R>>,
         cause: Cause,
+        preload: Option<PendingPreload>,
     ) {
         let mut running = self.running.lock();
         if let Some(runner) = running.get(cluster) {
@@ -434,7 +450,8 @@ impl<M: Send + 'static> ClusterRunners<M> {
         let wanted = Arc::new(Notify::new());
         let leader = self.leader.subscribe();
         let check_due = self.check_due.subscribe();
-        let task = Task { common, cluster: cluster.to_owned(), wanted: Arc::clone(&wanted), leader, check_due };
+        let task =
+            Task { common, cluster: cluster.to_owned(), wanted: Arc::clone(&wanted), leader, check_due, preload };
         let (work, task) = abortable(task.run(inbox, cause));
         TypeConfig::spawn(work);
         running.insert(cluster.to_owned(), RunnerHandle { record, messages, run_requests, wanted, task });

@@ -3,7 +3,8 @@
 //! leader the runner also acts on the index. The task drops the index when the cluster is idle, and waits for a reason
 //! to load it again.
 //!
-//! One such reason is a *check*: after a start or an election, each cluster is loaded once to see whether work is left.
+//! One such reason is a *check*: after an election, each cluster is loaded once to see whether work is left. Another is
+//! the [*preload*](super::preload) after a start.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use quilt_proto::{KeyPrefix, Revision};
 use quilt_shares::Claim;
 use tokio::sync::{Notify, oneshot, watch};
 
+use super::preload::{self, PendingPreload};
 use super::{Changes, ClusterRunner, ClusterRunners, OnDrop, READ_DEADLINE, RESTART_AFTER, RunnerError, RunnerInbox};
 use crate::base::error::{ReadError, WatchError};
 use crate::base::host;
@@ -66,9 +68,11 @@ impl<R: ClusterRunner> Common<R> {
 pub(super) enum Cause {
     /// The cluster has changed, or a request needs its runner. The index is loaded at once.
     Change,
-    /// It is not known whether the cluster is idle, or whether work is left. The index is loaded only with a permit, so
-    /// that few clusters are checked at a time.
+    /// It is not known whether work is left. The index is loaded only with a permit, so that few clusters are checked
+    /// at a time.
     Check,
+    /// The task has just started. The index is loaded in the background, and only if the cluster may not be idle.
+    Preload,
 }
 
 /// Why and from where a sleeping task loads the index again.
@@ -77,7 +81,7 @@ pub(super) struct Wake {
     /// The index is loaded as of this revision, so that the runner then receives the changes that have woken the task.
     /// `None` for the newest revision.
     pub(super) from: Option<Revision>,
-    /// The permit for a check; `None` if the cause is a change.
+    /// The permit for a check; `None` for any other cause.
     claim: Option<Claim>,
 }
 
@@ -87,6 +91,8 @@ pub(super) struct Task<R: ClusterRunner> {
     pub(super) wanted: Arc<Notify>,
     pub(super) leader: watch::Receiver<Option<LeaderId>>,
     pub(super) check_due: watch::Receiver<()>,
+    /// Set until the index is loaded or not needed, if the replica has found the cluster at its start.
+    pub(super) preload: Option<PendingPreload>,
 }
 
 impl<R: ClusterRunner> Task<R> {
@@ -95,10 +101,8 @@ impl<R: ClusterRunner> Task<R> {
         let Ok(prefix) = KeyPrefix::cluster(&self.cluster) else { return };
 
         let mut wake = Wake { cause, from: None, claim: None };
-        if cause == Cause::Check {
-            let replica = &self.common.replica;
-            let events = replica.watch(prefix, replica.own_view().revision());
-            wake = Wake { from: None, ..self.sleep(&mut inbox, events, true).await };
+        if cause == Cause::Preload {
+            wake = Box::pin(self.wait_for_first_load(&mut inbox, prefix)).await;
         }
 
         let replica = self.common.replica.clone();
@@ -125,6 +129,27 @@ impl<R: ClusterRunner> Task<R> {
         }
     }
 
+    /// Finds out whether the cluster needs a preload, which takes the permit of a check. If it does not, waits for
+    /// another reason to load the index.
+    async fn wait_for_first_load(&mut self, inbox: &mut RunnerInbox<R::Message>, prefix: KeyPrefix) -> Wake {
+        let replica = self.common.replica.clone();
+        let events = replica.watch(prefix.clone(), replica.own_view().revision());
+        let wake = self.sleep(inbox, events, true).await;
+        let (Cause::Check, Some(from)) = (wake.cause, wake.from) else { return wake };
+
+        let examining = Box::pin(async { preload::is_needed::<R>(&replica.own_view(), &self.cluster) });
+        let examining = replica.runner_pools().share_threads(&inbox.holder, examining);
+        // If the cluster cannot be read, the load fails too, and reports the error.
+        if hold_for_a_turn(wake.claim, examining).await.unwrap_or(true) {
+            return Wake { cause: Cause::Preload, from: Some(from), claim: None };
+        }
+
+        self.preload = None;
+        self.check_due.mark_unchanged();
+        let is_check_due = self.leader.borrow().is_some();
+        self.sleep(inbox, replica.watch(prefix, from), is_check_due).await
+    }
+
     /// Waits for a reason to load the index. A check is due soon after this replica begins to lead, and when the record
     /// with the cluster's settings changes while this replica leads.
     async fn sleep(
@@ -134,14 +159,7 @@ impl<R: ClusterRunner> Task<R> {
         mut is_check_due: bool,
     ) -> Wake {
         let Self { common, wanted, leader, check_due, .. } = self;
-        let changed = async {
-            loop {
-                let batch = events.next().await.ok()?;
-                if batch.events.iter().any(|event| R::is_woken_by(&event.key)) {
-                    return batch.events.first().map(|first| Revision::new(first.revision.get().saturating_sub(1)));
-                }
-            }
-        };
+        let changed = wait_for_change::<R>(&mut events);
 
         let check = pin!(async {
             while !is_check_due {
@@ -167,8 +185,9 @@ impl<R: ClusterRunner> Task<R> {
             count.dec();
         });
 
-        let mut changes = Changes::load(&self.common, &self.cluster, runner, wake).await?;
+        let mut changes = self.load(runner, wake).await?;
         runner.inbox().cache_size.note_loaded();
+        self.preload = None;
 
         loop {
             self.check_due.mark_unchanged();
@@ -193,6 +212,23 @@ impl<R: ClusterRunner> Task<R> {
             }
             runner.stand_down()?;
         }
+    }
+
+    /// Loads the index. A preload becomes urgent when the cluster changes, or a request needs its runner.
+    async fn load(&self, runner: &mut R, wake: &Wake) -> Result<Changes, RunnerError> {
+        let holder = runner.inbox().holder.clone();
+        let loading = Changes::load(&self.common, &self.cluster, runner, wake);
+        if wake.cause != Cause::Preload {
+            return loading.await;
+        }
+
+        let replica = &self.common.replica;
+        let from = wake.from.unwrap_or_else(|| replica.own_view().revision());
+        let mut events = replica.watch(KeyPrefix::cluster(&self.cluster)?, from);
+        let asked_for = async {
+            select(pin!(wait_for_change::<R>(&mut events)), pin!(self.wanted.notified())).await;
+        };
+        Box::pin(preload::run_in_steps(&replica.runner_pools().preload_steps, &holder, asked_for, loading)).await
     }
 
     /// Skips the check for the current Raft term, since the runner has already acted as leader in it. The check for a
@@ -253,6 +289,16 @@ enum Followed {
 impl Followed {
     fn until_election(changed: Result<(), watch::error::RecvError>) -> Result<Self, RunnerError> {
         changed.map(|()| Self::UntilElection).map_err(|_| WatchError::Stopped.into())
+    }
+}
+
+/// Waits for a change that the runner has to see, and returns the revision before it. `None` if the watch has ended.
+async fn wait_for_change<R: ClusterRunner>(events: &mut EventStream) -> Option<Revision> {
+    loop {
+        let batch = events.next().await.ok()?;
+        if batch.events.iter().any(|event| R::is_woken_by(&event.key)) {
+            return batch.events.first().map(|first| Revision::new(first.revision.get().saturating_sub(1)));
+        }
     }
 }
 

@@ -1,8 +1,8 @@
 //! Tests of the tasks of clusters on a single replica, with runners that report what happens to them.
 //!
 //! A *runner* is the controllers or the scheduler of one cluster, and its *index* is its in-memory view of that
-//! cluster. The runner of an idle cluster is dropped. After a start or an election, each cluster is loaded once to see
-//! whether work is left; this is its *check*.
+//! cluster. The runner of an idle cluster is dropped. After an election, each cluster is loaded once to see whether
+//! work is left; this is its *check*.
 
 use futures::FutureExt;
 use futures::future::select;
@@ -36,6 +36,8 @@ impl Echo {
 
 impl ClusterRunner for Echo {
     type Message = &'static str;
+
+    const TIMED_RESOURCES: &[(&str, &str)] = &[("", "secrets")];
 
     fn list_prefixes(cluster: &str) -> Result<Vec<KeyPrefix>, KeyError> {
         Ok(vec![KeyPrefix::cluster(cluster)?])
@@ -145,6 +147,16 @@ impl Scene {
         Key::new("", "quilt.sh", "clusters", "", "c").expect("valid")
     }
 
+    /// Waits until the replica no longer counts as loading.
+    async fn loaded(&self) {
+        let loaded = async {
+            while self.runners.memory.loading().is_loading() {
+                yield_now().await;
+            }
+        };
+        TypeConfig::timeout(DEADLINE, loaded).await.expect("the loading ends");
+    }
+
     async fn write(&self, op: Op) {
         self.replica.propose(Txn::new(vec![], vec![op]), DEADLINE).await.expect("applied");
     }
@@ -206,7 +218,8 @@ async fn the_index_outlives_leaderships() {
 #[tokio::test]
 async fn an_idle_cluster_has_no_runner() {
     let mut scene = Scene::start(Vec::new()).await;
-    scene.expect(&["made with 0", "dropped with 0"]).await;
+    scene.loaded().await;
+    assert!(scene.log.is_empty(), "a follower does not load it at its start");
 
     scene.write(put("events", "ignored", 1)).await;
     scene.write(put("configmaps", "a", 1)).await;
@@ -251,10 +264,10 @@ async fn an_election_does_not_wake_a_cluster_without_changes() {
     for (has_index, is_requested) in [(false, false), (false, true), (true, false), (true, true)] {
         let timed = has_index.then(|| put("secrets", "timed", 1));
         let mut scene = Scene::start_with_check_after(timed.into_iter().collect(), 100 * DEADLINE).await;
-        scene.expect(&["made with 0"]).await;
-        scene.unchanged.notified().await;
-        if !has_index {
-            scene.expect(&["dropped with 0"]).await;
+        scene.loaded().await;
+        if has_index {
+            scene.expect(&["made with 0"]).await;
+            scene.unchanged.notified().await;
         }
 
         let _leading = scene.lead();
@@ -294,6 +307,40 @@ async fn a_leader_checks_a_cluster_once() {
     yield_now().await;
     assert!(scene.log.is_empty());
     scene.replica.shutdown().await;
+}
+
+/// A replica that leads before it has examined an idle cluster still checks that cluster.
+#[tokio::test]
+async fn a_leader_that_has_just_started_checks_idle_clusters() {
+    let mut scene = Scene::start_with_check_after(Vec::new(), 100 * DEADLINE).await;
+    let _leading = scene.lead();
+    scene.expect(&["made with 0", "leads with 0", "dropped with 0"]).await;
+    scene.replica.shutdown().await;
+}
+
+/// A replica is loading until a cluster that it has found at its start is loaded or gone. A change lets that cluster
+/// pass the other preloads, and reaches its runner as an event.
+#[tokio::test]
+async fn a_replica_is_loading_until_it_has_its_indexes() {
+    for is_deleted in [false, true] {
+        let mut scene = Scene::start(vec![put("secrets", "timed", 1), put("configmaps", "a", 1)]).await;
+        let steps = &scene.replica.runner_pools().preload_steps;
+        let _other_preloads = steps.try_take(&Holder::tenant("c"), steps.spec().size.most()).expect("it is free");
+
+        scene.expect(&["made with 0"]).await;
+        scene.write(put("events", "ignored", 1)).await;
+        assert!(scene.runners.memory.loading().is_loading());
+
+        if is_deleted {
+            scene.write(Op::delete(&Scene::record())).await;
+            scene.expect(&["stopped c"]).await;
+        } else {
+            scene.write(Op::delete(&Key::new("c", "", "configmaps", "n", "a").expect("valid"))).await;
+            scene.expect(&["sees a deletion with 1"]).await;
+        }
+        scene.loaded().await;
+        scene.replica.shutdown().await;
+    }
 }
 
 /// A runner that always has work, and reports each step with the id of its cluster.

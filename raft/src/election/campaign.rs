@@ -3,6 +3,7 @@
 //! The *lease* is how long the leader may be silent before this replica votes for another.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::async_runtime::{Select2, Select3};
@@ -10,7 +11,7 @@ use openraft::raft::TransferLeaderRequest;
 use openraft::type_config::TypeConfigExt;
 use openraft::{Instant as _, ServerState};
 
-use super::{Delays, Lease};
+use super::{Delays, Lease, priority};
 use crate::apply::state_machine::Raft;
 use crate::base::settings::LEASE_MAX;
 use crate::base::types::{Metrics, TypeConfig};
@@ -70,6 +71,17 @@ pub(super) async fn campaign(raft: &Raft) -> bool {
 }
 
 impl Elections {
+    /// Lengthens an election timeout for distant voters, and for voters that should go first.
+    fn adapt_timeout(&self, timeout: Duration) -> Duration {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let round_trip = self.peers.majority_round_trip(&metrics);
+        let timeout = self.delays.stretch_timeout(timeout, round_trip, TypeConfig::now());
+
+        // The longest timeout is at most twice the shortest, so a doubled one ends after those of the other voters.
+        if priority::campaigns_after_loaded(&self.lease.loading, &metrics, &self.peers) { timeout * 2 } else { timeout }
+    }
+
     /// Runs until the replica stops.
     pub(crate) async fn run(self) {
         let mut server = self.role.clone();
@@ -82,10 +94,7 @@ impl Elections {
             let at = match role {
                 ElectionRole::None => None,
                 ElectionRole::Alone => self.peers.conflict.get().is_none().then(TypeConfig::now),
-                ElectionRole::Voter => {
-                    let round_trip = self.peers.majority_round_trip(&self.raft.metrics().borrow_watched());
-                    self.lease.campaign_at(self.delays.stretch_timeout(timeout, round_trip, TypeConfig::now()))
-                }
+                ElectionRole::Voter => self.lease.campaign_at(self.adapt_timeout(timeout)),
             };
 
             if let Some(at) = at

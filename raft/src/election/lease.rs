@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use super::{Delays, Instant};
 use crate::base::types::{TypeConfig, Vote};
+use crate::election::loading::Loading;
 
 /// A leadership that lasts less than this is short-lived. On a busy host, each such leadership lengthens later leases.
 const LASTS: Duration = Duration::from_secs(10);
@@ -23,6 +24,7 @@ pub(crate) struct Lease {
     pub(super) sooner: Notify,
     /// Set while this replica leads but no quorum follows.
     is_silent: AtomicBool,
+    pub(crate) loading: Loading,
 }
 
 struct LeaseState {
@@ -50,6 +52,8 @@ struct LeaseState {
     may_campaign: bool,
     /// Whether this replica refuses to vote, because its log may lack entries that it has acknowledged.
     abstains: bool,
+    /// The last term whose leader has announced a transfer of leadership.
+    transferred_term: Option<u64>,
 }
 
 impl Lease {
@@ -67,8 +71,14 @@ impl Lease {
             stands_until: now,
             may_campaign: true,
             abstains: false,
+            transferred_term: None,
         };
-        Self { delays, state: Mutex::new(state), sooner: Notify::new(), is_silent: AtomicBool::new(false) }
+        let is_silent = AtomicBool::new(false);
+        Self { delays, state: Mutex::new(state), sooner: Notify::new(), is_silent, loading: Loading::default() }
+    }
+
+    pub(crate) fn with_loading(self, loading: Loading) -> Self {
+        Self { loading, ..self }
     }
 
     /// The shortest lease, which is the configured one. It applies on a host where timers and heartbeats are not
@@ -162,6 +172,7 @@ impl Lease {
     /// Ends the lease because the leader has asked another replica to take over.
     pub(crate) fn transferred(&self, vote: Vote) {
         let mut state = self.state.lock();
+        state.transferred_term = state.transferred_term.max(Some(vote.leader_id.term));
         if state.vote == Some(vote) {
             let now = TypeConfig::now();
             state.is_over = true;
@@ -169,6 +180,11 @@ impl Lease {
             state.postponed = state.postponed.max(now);
             self.sooner.notify_one();
         }
+    }
+
+    /// Whether the election of `term` was caused by a transfer of leadership.
+    pub(crate) fn follows_transfer(&self, term: u64) -> bool {
+        self.state.lock().transferred_term.is_some_and(|transferred| transferred + 1 == term)
     }
 
     /// Whether the lease still runs, so that this replica votes for no other replica.

@@ -15,7 +15,7 @@
 //!
 //! - [`delays`], [`lease`] and [`campaign`]: the follower's side. [`reset`] elects at once when the leader's process
 //!   has ended. With [`priority`], a replica lets the others start an election first if its disk is slow or short of
-//!   space, or if it cannot reach a majority.
+//!   space, if it cannot reach a majority, or if it is still [`loading`] its indexes.
 //! - [`heartbeat`]: the leader's side.
 //! - [`role`] and [`leadership`]: publish the result to the layers above.
 
@@ -24,6 +24,7 @@ mod delays;
 mod heartbeat;
 pub(crate) mod leadership;
 mod lease;
+pub(crate) mod loading;
 pub(crate) mod priority;
 mod reset;
 pub(crate) mod role;

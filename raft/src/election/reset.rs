@@ -46,13 +46,16 @@ pub(crate) async fn campaign_on_reset(
     while let Some(peer) = resets.recv().await {
         let at = TypeConfig::now();
         lease.connection_ended(peer);
+        if let Ok(connection) = peers.get(peer) {
+            connection.presume_restart();
+        }
         if lease.abstains() {
             continue;
         }
 
         campaign_at_once(&raft, &peers, peer, at, &lease, &disk).await;
         if rank_under(&raft, peer).is_some() {
-            campaign_in_turn(&raft, &peers, peer, at, lease.shortest(), &disk).await;
+            campaign_in_turn(&raft, &peers, peer, at, &lease, &disk).await;
         }
     }
 }
@@ -76,6 +79,17 @@ fn rank_under(raft: &Raft, leader: u64) -> Option<u32> {
 /// election.
 fn measure_stagger(raft: &Raft, peers: &Peers) -> Duration {
     STAGGER.max(peers.majority_round_trip(&raft.metrics().borrow_watched()) * 2)
+}
+
+/// How much later this replica starts its election because it is still loading its indexes: long enough for every other
+/// voter to have had its turn.
+fn measure_loading_delay(raft: &Raft, peers: &Peers, lease: &Lease) -> Duration {
+    if !priority::campaigns_after_loaded(&lease.loading, &raft.metrics().borrow_watched(), peers) {
+        return Duration::ZERO;
+    }
+
+    let voters = raft.metrics().borrow_watched().membership_config.voter_ids().count();
+    measure_stagger(raft, peers) * u32::try_from(voters - 1).unwrap_or(u32::MAX)
 }
 
 /// Whether this replica has not voted since `leader` was elected. Reads openraft's state instead of its metrics, which
@@ -109,7 +123,8 @@ async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
                 peers.open_data_connections();
                 // With three voters, start at once. If both remaining voters do so, only one grants the other's
                 // pre-vote, so they cannot split the vote. With more voters, wait according to rank.
-                if voters == 3 { now } else { now + measure_stagger(raft, peers) * rank }
+                let turn = if voters == 3 { now } else { now + measure_stagger(raft, peers) * rank };
+                turn + measure_loading_delay(raft, peers, lease)
             });
 
             lease.process_ended(leader);
@@ -129,9 +144,9 @@ async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
 }
 
 /// Starts an election when the shortest lease is over and it is this replica's turn, and again until there is a leader.
-async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Instant, lease: Duration, disk: &Disk) {
+async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Instant, lease: &Lease, disk: &Disk) {
     // Messages that the leader sent before it died may still arrive for a moment; a living leader keeps sending.
-    let alive_from = reset_at + lease / 2;
+    let alive_from = reset_at + lease.shortest() / 2;
     for round in 0..ROUNDS_MAX {
         let last_message = peers.silent_for(leader).map(|silent_for| TypeConfig::now() - silent_for);
         if last_message.is_some_and(|at| at > alive_from) {
@@ -139,14 +154,14 @@ async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
             return;
         }
 
-        let lease_end = last_message.unwrap_or(reset_at) + lease;
+        let lease_end = last_message.unwrap_or(reset_at) + lease.shortest();
         let Some(rank) = rank_under(raft, leader) else { return };
 
         // A replica with a worse disk, or one that cannot reach a majority, lets all other voters go first.
         let campaigns_last = priority::campaigns_last(disk, &raft.metrics().borrow_watched(), peers);
         let disk_delay = if campaigns_last { WORSE_DISK_DELAY } else { Duration::ZERO };
         let stagger = measure_stagger(raft, peers);
-        let turn = lease_end + stagger * rank + disk_delay;
+        let turn = lease_end + stagger * rank + disk_delay + measure_loading_delay(raft, peers, lease);
         let turn = if round == 0 { turn } else { turn.max(TypeConfig::now() + stagger * (rank + 2)) };
         TypeConfig::sleep_until(turn).await;
 

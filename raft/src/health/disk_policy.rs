@@ -81,6 +81,8 @@ pub(super) struct Voter {
     pub(super) room: Option<Room>,
     /// Whether the voter answers the leader, and reaches a majority itself.
     pub(super) answers: bool,
+    /// Whether the voter is still loading its indexes.
+    pub(super) is_loading: bool,
     /// The number of entries of the leader's log that the voter has not stored yet.
     pub(super) lag_entries: u64,
 }
@@ -121,7 +123,7 @@ impl Slowness {
 
     /// Chooses the voter to which a leader with a slow disk transfers leadership, if any. A candidate's disk must be
     /// much faster than the leader's, not much slower than the fastest candidate's, and have at least as much room as
-    /// the leader's. The candidate with the most complete log wins.
+    /// the leader's. Candidates that have their indexes go first, and of those the one with the most complete log.
     pub(super) fn successor(&self, own: &RecentSyncs, room: Room, voters: &[Voter]) -> Option<u64> {
         // The disk may have been slow earlier; only its current speed counts.
         let sync = own.fastest().filter(|sync| self.is_slow && *sync >= self.limit)?;
@@ -139,7 +141,9 @@ impl Slowness {
         let best = faster.iter().map(|(other, _)| *other).min()?;
         let fast_enough = (best * TIMES_FASTER).max(self.limit / 4);
         let candidates = faster.into_iter().filter(|(other, _)| *other <= fast_enough);
-        candidates.min_by_key(|(other, voter)| (voter.lag_entries, *other, voter.id)).map(|(_, voter)| voter.id)
+        candidates
+            .min_by_key(|(other, voter)| (voter.is_loading, voter.lag_entries, *other, voter.id))
+            .map(|(_, voter)| voter.id)
     }
 }
 
@@ -160,7 +164,15 @@ mod tests {
     }
 
     fn voter(id: u64, sync_ms: u64) -> Voter {
-        Voter { id, sync: Some(ms(sync_ms)), is_slow: false, room: Some(Room::Enough), answers: true, lag_entries: 0 }
+        Voter {
+            id,
+            sync: Some(ms(sync_ms)),
+            is_slow: false,
+            room: Some(Room::Enough),
+            answers: true,
+            is_loading: false,
+            lag_entries: 0,
+        }
     }
 
     fn successor(own: &[u64], voters: &[Voter]) -> Option<u64> {
@@ -193,6 +205,8 @@ mod tests {
         assert_eq!(successor(&slow, &[lagging(2, 7), lagging(3, 4), lagging(4, 1_025)]), Some(3));
         assert_eq!(successor(&slow, &[lagging(2, 7), Voter { answers: false, ..voter(3, 1) }]), Some(2));
         assert_eq!(successor(&slow, &[lagging(2, 7), Voter { is_slow: true, ..voter(3, 1) }]), Some(2));
+        assert_eq!(successor(&slow, &[lagging(2, 7), Voter { is_loading: true, ..voter(3, 1) }]), Some(2));
+        assert_eq!(successor(&slow, &[Voter { is_loading: true, ..voter(3, 1) }]), Some(3), "there is no other");
         assert_eq!(successor(&slow, &[lagging(2, 7), Voter { sync: None, ..voter(3, 1) }]), Some(2));
         assert_eq!(successor(&slow, &[lagging(2, 7), Voter { room: Some(Room::Low), ..voter(3, 1) }]), Some(2));
         assert_eq!(successor(&slow, &[lagging(2, 7), Voter { room: None, ..voter(3, 1) }]), Some(3), "not reported");
@@ -274,6 +288,7 @@ mod tests {
                     is_slow: disks[at].1.is_slow(),
                     room: None,
                     answers: true,
+                    is_loading: false,
                     lag_entries: draw(3),
                 })
                 .collect();

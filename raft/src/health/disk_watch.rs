@@ -107,6 +107,7 @@ impl DiskWatch {
                     sync: report.as_ref().and_then(|report| report.sync),
                     is_slow: report.as_ref().is_some_and(|report| report.disk_is_slow),
                     room: report.as_ref().and_then(|report| report.room),
+                    is_loading: report.as_ref().is_some_and(|report| report.health.is_loading == Some(true)),
                     answers: alive(metrics, &self.peers, id)
                         && report.is_none_or(|report| report.linked_voters != Some(0)),
                     lag_entries: matched_index(metrics, id).map_or(u64::MAX, |matched| last.saturating_sub(matched)),

@@ -25,7 +25,9 @@ use crate::base::peer::Member;
 use crate::base::types::{Metrics, Node, TypeConfig};
 use crate::disk::Disk;
 use crate::disk::space::Room;
+use crate::election::Lease;
 use crate::election::leadership::Leadership;
+use crate::election::priority::list_loaded_voters;
 use crate::leader::feature_level::Levels;
 use crate::transport::Peers;
 use crate::transport::liveness::{alive, has_answered_since, last_contact_ms, matched_index};
@@ -40,6 +42,9 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// How long a change waits for the voters that it relies on to receive what is committed. After this time the change is
 /// refused, but the voters keep catching up, so a retry may succeed.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
+
+/// A new leader that has loaded its indexes within this time keeps its leadership.
+const LOADED_WITHIN: Duration = Duration::from_millis(200);
 
 /// A learner does not become a voter while a sync of its log takes this long, and several times as long as the
 /// leader's.
@@ -321,16 +326,17 @@ impl Membership {
     /// Chooses among the other voters that answer and keep up.
     ///
     /// Prefers the one with the most disk room, then the healthiest (serving its clients, connected to a majority, no
-    /// slow disk), then the one with the longest log.
+    /// slow disk), then one that has its indexes, then the one with the longest log.
     fn choose_successor(&self, metrics: &Metrics, voters: &BTreeSet<u64>) -> Option<u64> {
         let others = voters.iter().copied().filter(|id| *id != self.id && alive(metrics, &self.peers, *id));
         let able = others.filter(|id| !is_left_behind(metrics, &self.peers, *id));
 
         able.max_by_key(|id| {
             let report = self.peers.fresh_report(*id);
+            let is_loading = report.as_ref().is_some_and(|report| report.health.is_loading == Some(true));
             let flaws = report
                 .map(|report| (report.health.is_out_of_service, report.linked_voters == Some(0), report.disk_is_slow));
-            (Reverse((self.room(*id), flaws.unwrap_or_default())), matched_index(metrics, *id))
+            (Reverse((self.room(*id), flaws.unwrap_or_default(), is_loading)), matched_index(metrics, *id))
         })
     }
 
@@ -348,6 +354,36 @@ impl Membership {
         begun();
         if self.transfer_to(to).await.is_err() {
             tracing::debug!("Raft has stopped");
+        }
+    }
+
+    /// If this replica is elected while it loads its indexes, transfers leadership to a voter that has them. That happens
+    /// if this replica had the longer log, so that the other voter could not win. Returns once the loading is over.
+    pub(crate) async fn give_way_while_loading(&self, lease: &Lease, mut leadership: watch::Receiver<Leadership>) {
+        while leadership.changed().await.is_ok() && lease.loading.is_loading() {
+            let Some(leader) = leadership.borrow_and_update().held() else { continue };
+            // The leader or an operator had a reason to choose this replica.
+            if lease.follows_transfer(leader.term) {
+                continue;
+            }
+
+            // Only voters count that had their indexes at the election. When all replicas start together, they load at
+            // the same time, and a transfer to the first that is done would gain little.
+            let loaded = list_loaded_voters(&self.metrics(), &self.peers);
+            TypeConfig::sleep(LOADED_WITHIN).await;
+
+            let _turn = self.turn.lock().await;
+            let metrics = self.metrics();
+            if lease.loading.is_loading()
+                && leadership.borrow().held() == Some(leader)
+                && let Some(to) =
+                    self.choose_successor(&metrics, &(&loaded & &list_loaded_voters(&metrics, &self.peers)))
+            {
+                tracing::info!(to, "this replica is still loading its indexes: handing leadership over");
+                if let Err(error) = self.hand_over(&metrics, Some(to), FullDisk::Refused).await {
+                    tracing::info!(%error, "leadership not transferred");
+                }
+            }
         }
     }
 

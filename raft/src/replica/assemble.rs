@@ -88,7 +88,7 @@ pub(super) async fn assemble(
     let disk = Arc::new(Disk::default());
     let outgoing = Arc::new(OutgoingSnapshots::default());
     let delays = Arc::new(Delays::new(options.timing));
-    let lease = Arc::new(Lease::new(Arc::clone(&delays)));
+    let lease = Arc::new(Lease::new(Arc::clone(&delays)).with_loading(options.loading.clone()));
     let network = Network {
         id,
         peers: Arc::clone(&peers),

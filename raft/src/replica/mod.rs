@@ -470,7 +470,11 @@ impl Replica {
             feature_level: inner.options.feature_level,
             undialable: Vec::new(),
             linked_voters: None,
-            health: PeerHealth { is_out_of_service: inner.health.is_out_of_service(), ..PeerHealth::default() },
+            health: PeerHealth {
+                is_out_of_service: inner.health.is_out_of_service(),
+                is_loading: Some(inner.options.loading.is_loading()),
+                ..PeerHealth::default()
+            },
             at: TypeConfig::now(),
         };
         let report = |id| if id == inner.options.id.0 { Some(own()) } else { inner.peers.report(id) };
@@ -525,6 +529,7 @@ impl Replica {
                 .into_iter()
                 .map(ReplicaId)
                 .collect(),
+            loading_voters: status::loading_voters(&metrics, &inner.peers, report),
             has_conflict: !self.describe_conflicts().is_empty(),
             has_broken_link: !inner.peers.broken_links.alarms().is_empty(),
             refuses_writes: inner.disk.space.is_short(),

@@ -8,6 +8,7 @@ use quilt_state::feature;
 
 use crate::base::settings::Timing;
 use crate::disk::space::DISK_RESERVE_BYTES;
+use crate::election::loading::Loading;
 use crate::leader::feature_level::LevelHold;
 use crate::repair::scan::ScanPace;
 
@@ -49,6 +50,8 @@ pub struct Options {
     pub feature_level: u32,
     /// While this is set, the replica does not raise the feature level.
     pub level_hold: LevelHold,
+    /// Whether the replica is still loading its indexes. The loading has to begin before the replica is opened.
+    pub loading: Loading,
 }
 
 impl Options {
@@ -70,6 +73,7 @@ impl Options {
             scan: ScanPace::default(),
             feature_level: feature::SUPPORTED,
             level_hold: LevelHold::default(),
+            loading: Loading::default(),
         }
     }
 }

@@ -122,6 +122,8 @@ pub struct Status {
     pub silent_voters: Vec<ReplicaId>,
     /// The voters that answer, but report that they do not serve their own clients.
     pub unready_voters: Vec<ReplicaId>,
+    /// The voters that answer, and are still loading their indexes after a start.
+    pub loading_voters: Vec<ReplicaId>,
     /// Whether a member still has acknowledged writes that the other members have lost.
     #[serde(skip)]
     pub has_conflict: bool,
@@ -254,6 +256,17 @@ pub(crate) fn leader(metrics: &Metrics) -> Option<u64> {
 
 pub(crate) fn quorum_acknowledged_ms(metrics: &Metrics) -> Option<u64> {
     metrics.last_quorum_acked.as_ref().map(|acked| millis(acked.elapsed()))
+}
+
+pub(crate) fn loading_voters(
+    metrics: &Metrics,
+    peers: &Peers,
+    report: impl Fn(u64) -> Option<PeerReport>,
+) -> Vec<ReplicaId> {
+    let silent = silent_voters(metrics, peers);
+    // A voter that has not reported yet has only just started.
+    let is_loading = |id: &u64| report(*id).is_none_or(|report| report.health.is_loading == Some(true));
+    metrics.membership_config.voter_ids().filter(|id| !silent.contains(id)).filter(is_loading).map(ReplicaId).collect()
 }
 
 /// Returns the members, and how many more voters may fail.

@@ -118,6 +118,16 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
     if options.checks_contact {
         monitor_health(inner);
     }
+    if options.loading.is_loading() {
+        give_way_while_loading(inner);
+    }
+}
+
+fn give_way_while_loading(inner: &Inner) {
+    let membership = Arc::clone(&inner.membership);
+    let lease = Arc::clone(&inner.lease);
+    let leadership = inner.leadership.clone();
+    TypeConfig::spawn(async move { membership.give_way_while_loading(&lease, leadership).await });
 }
 
 fn monitor_health(inner: &Inner) {

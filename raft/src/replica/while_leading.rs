@@ -17,8 +17,8 @@ use crate::state::view::{Consistency, Limit, View};
 
 /// Pause before restarting work that ended while this replica still leads.
 const RESTART_AFTER: Duration = Duration::from_millis(500);
-/// Size of a page when listing.
-const PAGE: Limit = Limit { records: 1_000, bytes: 1 << 20 };
+/// Size of a page when listing. Other tasks run between two pages, and an index takes in a page in a few milliseconds.
+const PAGE: Limit = Limit { records: 128, bytes: 256 << 10 };
 
 impl Replica {
     /// Runs `work` whenever this replica leads, until `stop` completes. When leadership is lost, the work's future is

@@ -274,6 +274,7 @@ fn build_report(service: &Service, peer: u64) -> PingReply {
         leader_is_slow: service.health.leader_is_slow.load(Ordering::Relaxed)
             || service.health.forwarding_stalls.load(Ordering::Relaxed),
         is_syncing: service.disk.pace.is_syncing(),
+        is_loading: Some(service.lease.loading.is_loading()),
         last_log_id: service.guard.last_log_id().as_ref().map(convert::id_out),
         acknowledged_term,
         acknowledged_index,

@@ -145,6 +145,7 @@ pub(crate) struct PeerHealth {
     pub(crate) commits_stall: bool,
     pub(crate) leader_is_slow: bool,
     pub(crate) is_syncing: bool,
+    pub(crate) is_loading: Option<bool>,
     pub(crate) last_log_id: Option<LogId>,
     /// The term and the last index that this replica has acknowledged to the peer.
     pub(crate) acknowledged: (u64, u64),
@@ -262,6 +263,7 @@ impl Connection {
             commits_stall: reply.commits_stall,
             leader_is_slow: reply.leader_is_slow,
             is_syncing: reply.is_syncing,
+            is_loading: reply.is_loading,
             last_log_id: reply.last_log_id.map(convert::id_in),
             acknowledged: (reply.acknowledged_term, reply.acknowledged_index),
             received_bits_per_second: reply.received_bits_per_second,
@@ -285,6 +287,15 @@ impl Connection {
             health,
             at: TypeConfig::now(),
         });
+    }
+
+    /// Counts the peer as loading its indexes until it reports again, because its process may have been replaced.
+    pub(crate) fn presume_restart(&self) {
+        if let Some(report) = &mut *self.report.lock()
+            && report.health.is_loading.is_some()
+        {
+            report.health.is_loading = Some(true);
+        }
     }
 
     /// Makes the last report older, as if the peer had been silent since.

@@ -27,10 +27,18 @@ pub const CONTROLLER_THREADS: PoolSpec = PoolSpec {
 /// Waiting is cheap, since a check holds its claim for milliseconds only.
 pub(crate) const CLUSTER_CHECKS: PoolSpec = PoolSpec {
     name: "cluster_checks",
-    holds: "idle clusters that are being loaded after a start or an election",
+    holds: "clusters that are being examined after a start, and idle ones that are being loaded after an election",
     unit: Unit::Count,
     size: Size { total: 2, share: 0, common: 2, reserve: 0 },
     beyond: "further ones wait; tenants take turns",
+};
+
+pub(crate) const PRELOAD_STEPS: PoolSpec = PoolSpec {
+    name: "preload_steps",
+    holds: "indexes that a starting replica loads before they are asked for; grows like `controller_threads`",
+    unit: Unit::Count,
+    size: CONTROLLER_THREADS.size,
+    beyond: "the tenant's clusters take turns",
 };
 
 pub(crate) const RESYNC_STEPS: PoolSpec = PoolSpec {
@@ -46,6 +54,7 @@ pub(crate) struct RunnerPools {
     first_tenant: OnceLock<Holder>,
     has_several_tenants: AtomicBool,
     pub(crate) checks: Arc<Pool>,
+    pub(crate) preload_steps: Arc<Pool>,
     pub(crate) resync_steps: Arc<Pool>,
 }
 
@@ -60,6 +69,7 @@ impl RunnerPools {
             first_tenant: OnceLock::new(),
             has_several_tenants: AtomicBool::new(false),
             checks: pools.open(CLUSTER_CHECKS),
+            preload_steps: pools.open(PoolSpec { size: threads.size, ..PRELOAD_STEPS }),
             resync_steps: pools.open(RESYNC_STEPS),
         }
     }

@@ -80,7 +80,10 @@ pub(super) async fn serve(
     // The wait for Raft to open and the later wait for the replica's end share this future, because a signal is lost
     // while nothing listens for it.
     let mut terminated = std::pin::pin!(termination());
-    let opened = open_replica(options, &identity, &home, &hold, peer_listener, terminated.as_mut()).await?;
+    let memory = ClusterMemory::new(memory::limit_bytes(options).unwrap_or(u64::MAX), memory::used_bytes);
+    // The replica counts as loading from its first answer to a peer, which comes before its controllers exist.
+    let starting = memory.loading().begin();
+    let opened = open_replica(options, &identity, &home, &hold, &memory, peer_listener, terminated.as_mut()).await?;
     let Some(replica) = opened else { return Ok(()) };
     let mut listeners = match listeners {
         Some(listeners) => listeners,
@@ -95,8 +98,8 @@ pub(super) async fn serve(
     let mut tasks = Tasks::default();
     let audit = audit_log.map(|log| start_audit(&mut tasks, log));
     let api = Api::new(api_options(options, &renewal, parsers, audit), replica.clone());
-    let memory = ClusterMemory::new(memory::limit_bytes(options).unwrap_or(u64::MAX), memory::used_bytes);
     start_controllers(&mut tasks, &api, &memory, reconcilers, renewal.has_own_certificate(), options.history_window);
+    drop(starting);
     let workers = start_workers(&mut tasks, options, &api, &home, hold, Arc::clone(&sni));
     let databases = start_database_monitor(&mut tasks, &api, &home, Arc::clone(&memory));
 
@@ -182,6 +185,7 @@ async fn open_replica(
     identity: &ReplicaIdentity,
     home: &Home,
     hold: &LevelHold,
+    memory: &ClusterMemory,
     listener: TcpListener,
     terminated: impl Future<Output = ()>,
 ) -> anyhow::Result<Option<Replica>> {
@@ -190,6 +194,7 @@ async fn open_replica(
         epoch: home.epoch(),
         checks_contact: true,
         level_hold: hold.clone(),
+        loading: memory.loading().clone(),
         log_keep_bytes: options.log_keep_bytes,
         history_window: options.history_window,
         peers: options.members.iter().cloned().collect(),
