@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use cluster_tests::cli::Cli;
 use cluster_tests::client::CONFIG_MAPS;
 use cluster_tests::cluster::{Cluster, Plan, Shape};
 use cluster_tests::tenant::Tenant;
@@ -250,7 +251,8 @@ async fn a_leader_is_elected_on_slow_disks() -> Result<()> {
 }
 
 /// Every replica keeps the in-memory indexes of the controllers and the scheduler for a tenant's cluster that has Pods,
-/// and none for an idle cluster. A new leader serves both clusters.
+/// and none for an idle cluster. A new leader serves both clusters. A restarted replica says that it is loading until it
+/// has its indexes again.
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_keep_indexes_unless_a_cluster_is_idle() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
@@ -279,6 +281,18 @@ async fn followers_keep_indexes_unless_a_cluster_is_idle() -> Result<()> {
     let namespace = json!({"metadata": {"name": "new"}});
     idle.next().post(&idle.kubernetes_path("/api/v1/namespaces"), &namespace).await?.expect(201)?;
     idle.next().wait_for(&idle.kubernetes_path("/api/v1/namespaces/new/serviceaccounts/default"), 200).await?;
+
+    // Without a leader the restarted replica cannot catch up, and so cannot begin to load.
+    live.iter().try_for_each(|id| cluster.pause(*id))?;
+    cluster.restart(leader)?;
+    let restarted = cluster.admin(leader)?;
+    let status = until("it answers", || async { restarted.get("/api/admin/status").await?.expect(200) }).await?;
+    ensure!(status["loading_voters"] == json!([leader]), "{status}");
+
+    live.iter().try_for_each(|id| cluster.resume(*id))?;
+    let loading = Cli::of(&cluster, leader)?.run("status --wait -o jsonpath={.loading_voters}").await?;
+    ensure!(loading == "[]", "{loading}");
+    wait_for_lines(&restarted, "/metrics", &[indexed[0], indexed[1], "quiltd_indexes_loading 0"]).await?;
 
     cluster.passed();
     Ok(())

@@ -46,9 +46,9 @@ pub(crate) struct Status {
     /// Also count the objects that are stored but have no effect, and list what begins to act when an upgrade is finalized
     #[arg(long)]
     inactive: bool,
-    /// Wait until there is a leader, all voters answer it and have caught up, the feature level (the version of the
-    /// data format) is not about to rise, and the replica that is asked is ready. Waits at most TIME, by default 60s.
-    /// The exit code is 6 if the time is up
+    /// Wait until there is a leader, all voters answer it, have caught up and have loaded their indexes, the feature
+    /// level (the version of the data format) is not about to rise, and the replica that is asked is ready. Waits at
+    /// most TIME, by default 60s. The exit code is 6 if the time is up
     #[arg(long, num_args = 0..=1, default_missing_value = "60s", value_parser = duration, value_name = "TIME")]
     wait: Option<Duration>,
     /// Keep running, and print the status again whenever its first line or the alarms change
@@ -165,6 +165,10 @@ fn obstacle(status: &status::Status, committed: &mut Option<u64>) -> Option<Stri
     let committed = *committed.get_or_insert(status.committed_index);
     if let Some(behind) = status.members.iter().find(|member| member.voter && member.matched_index < Some(committed)) {
         return Some(format!("replica {} has not caught up", behind.id));
+    }
+
+    if let Some(loading) = status.describe_loading() {
+        return Some(loading);
     }
 
     let answers = |member: &Member| member.last_contact_ms.is_some_and(|ms| ms < JOINING_SILENT_MS);
@@ -394,6 +398,15 @@ mod tests {
         ] {
             assert_eq!(obstacle(&typed(status.clone()), &mut committed).as_deref(), expected, "{status}");
         }
+    }
+
+    #[test]
+    fn waiting_ends_when_no_voter_is_loading() {
+        let find = |status| obstacle(&typed(status), &mut None);
+        let loading = find(json!({"summary": "healthy: …", "loading_voters": [2]}));
+        assert_eq!(loading.as_deref(), Some("replica 2 is still loading its indexes"));
+        assert_eq!(find(json!({"summary": "healthy: …", "loading_voters": []})), None);
+        assert_eq!(find(json!({"summary": "healthy: …"})), None, "the leader runs an earlier release");
     }
 
     #[test]

@@ -112,6 +112,7 @@ pub struct RestartReport {
     pub instance: String,
     /// The URL of its API.
     pub url: Option<String>,
+    /// Whether the replica serves clients. During a rolling restart, a voter must also have loaded its indexes.
     pub is_ready: bool,
     pub state: RestartState,
     /// Why the replica cannot take the backup that has to precede a rise of the feature level.

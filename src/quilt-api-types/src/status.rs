@@ -38,6 +38,9 @@ pub struct Status {
     pub silent_voters: Vec<u64>,
     /// The voters that answer other replicas, but are not ready to serve clients.
     pub unready_voters: Vec<u64>,
+    /// The voters that have started and are still loading the indexes of the controllers and the scheduler. They serve
+    /// clients, but could not act at once as leader.
+    pub loading_voters: Vec<u64>,
     pub removed: bool,
     pub members: Vec<Member>,
     pub history: Option<Verbatim<History>>,
@@ -62,6 +65,17 @@ impl Status {
     #[must_use]
     pub fn are_replicas_healthy(&self) -> bool {
         self.summary.starts_with(HEALTHY) || self.summary.starts_with(AT_RISK)
+    }
+
+    /// Says which voters are still loading their indexes, if any.
+    #[must_use]
+    pub fn describe_loading(&self) -> Option<String> {
+        let ids: Vec<String> = self.loading_voters.iter().map(u64::to_string).collect();
+        match ids.as_slice() {
+            [] => None,
+            [one] => Some(format!("replica {one} is still loading its indexes")),
+            more => Some(format!("replicas {} are still loading their indexes", more.join(", "))),
+        }
     }
 }
 

@@ -177,7 +177,7 @@ struct CatchUpTarget {
 impl Gate {
     /// Returns what the next replica has to wait for, or `None` if it may stop.
     pub fn find_obstacle(&mut self, roll: &Roll, status: &Status) -> Option<String> {
-        if let Some(weakness) = find_weakness(status) {
+        if let Some(weakness) = status.describe_loading().or_else(|| find_weakness(status)) {
             self.target = None;
             return Some(weakness);
         }

@@ -18,6 +18,7 @@ fn status(roll: Option<&Roll>, changes: &[(&str, Value)]) -> Status {
         .map(|id| json!({"id": id, "voter": id != 4, "last_contact_ms": 5, "applied_index": 10, "about": about}));
     let mut status = json!({"id": 1, "leader": 1, "committed_index": 10, "failures_tolerated": 1, "members": members});
     status["feature_level"] = json!({"in_force": 1, "highest_supported": 2, "held_back_by": []});
+    status["loading_voters"] = json!([]);
 
     for (pointer, value) in changes {
         status.pointer_mut(pointer).expect(pointer).clone_from(value);
@@ -67,6 +68,7 @@ fn the_next_replica_waits_until_all_are_back() {
         ("/failures_tolerated", json!(0), Some("a voter does not answer")),
         ("/members/2/last_contact_ms", json!(9_000), Some("replica 3 does not answer")),
         ("/members/2/about/restart/is_ready", json!(false), Some("replica 3 is not ready")),
+        ("/loading_voters", json!([3]), Some("replica 3 is still loading its indexes")),
         ("/members/2/about/restart/state/roll/attempt", json!(1), Some("replica 3 does not have the plan yet")),
         ("/members/2/applied_index", json!(9), Some("replica 3 has not caught up")),
     ] {

@@ -22,7 +22,7 @@ import { use } from './view.js';
  *   log_sync_us?: number, disk_is_slow?: boolean, about?: About}} Member
  * @typedef {{id: number, summary: string, alarms: string[], leader?: number, term: number, revision: number,
  *   cluster_time_ms: number, failures_tolerated: number, members: Member[], silent_voters?: number[],
- *   unready_voters?: number[]}} Status
+ *   unready_voters?: number[], loading_voters?: number[]}} Status
  * @typedef {{at: number, requests?: number, latency?: number, lag?: number}} Sample
  */
 
@@ -102,7 +102,10 @@ export function roleOf(status, member) {
 export function healthOf(status, member) {
   if (!answers(status, member.id)) return ['bad', 'No answer'];
 
-  const isReady = isLed(status) && serves(status, member.id) && member.about?.restart?.is_ready !== false;
+  const isServing = isLed(status) && serves(status, member.id);
+  if (isServing && status.loading_voters?.includes(member.id)) return ['warn', 'Loading indexes'];
+
+  const isReady = isServing && member.about?.restart?.is_ready !== false;
   if (!isReady) return ['warn', 'Not ready'];
   return member.disk_is_slow ? ['warn', 'Slow disk'] : ['ok', 'Ready'];
 }

@@ -117,6 +117,10 @@ pub(super) fn document(status: &Status) -> status::Status {
     let alarms = alarms(status, &document);
     document.alarms.extend(alarms.into_iter().flat_map(|(_, texts)| texts));
     document.summary = summary(status, find_claim_backups(&document));
+    // Without a leader no replica can load anything, and that is not what the reader has to know.
+    if let (Some(_), Some(loading)) = (document.leader, document.describe_loading()) {
+        document.summary = format!("{}; {loading}", document.summary);
+    }
     document
 }
 
@@ -286,6 +290,22 @@ mod tests {
             let document = json!(document(&status));
             assert!(document["summary"].as_str().is_some_and(|text| text.starts_with(summary)), "{document}");
             assert_eq!(document["alarms"], json!(Vec::from_iter(alarm)));
+        }
+        replica.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn the_summary_names_replicas_that_are_loading() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        for (ids, end) in [
+            (vec![2], " tolerated; replica 2 is still loading its indexes"),
+            (vec![2, 3], " tolerated; replicas 2, 3 are still loading their indexes"),
+        ] {
+            let loading_voters = ids.iter().copied().map(ReplicaId).collect();
+            let document = document(&Status { loading_voters, ..replica.status() });
+            assert!(document.summary.ends_with(end), "{}", document.summary);
+            assert!(document.are_replicas_healthy(), "{}", document.summary);
+            assert_eq!(document.loading_voters, ids);
         }
         replica.shutdown().await;
     }

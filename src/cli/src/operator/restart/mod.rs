@@ -28,9 +28,9 @@ const NAMED_MAX: usize = 20;
 /// Restart all replicas, one after the other, for an upgrade or a changed configuration.
 ///
 /// After a backup, each replica checks its configuration and the quiltd that is now installed on its host, and executes
-/// the installed program. Followers restart first, and each replica waits until all others serve again. A failed check
-/// stops the restart, and the replica that failed it keeps running. The replicas go on by themselves if this command
-/// ends.
+/// the installed program. Followers restart first, and each replica waits until all others serve again and have loaded
+/// their indexes. A failed check stops the restart, and the replica that failed it keeps running. The replicas go on by
+/// themselves if this command ends.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator restart --dry-run\n  quiltd operator restart --agents --hold --yes\n  quiltd operator restart --resume\n  quiltd operator restart --cancel"

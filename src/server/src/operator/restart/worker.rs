@@ -113,7 +113,8 @@ impl Restarts {
     /// Keeps merging the restart states that the other members report, and reports whether this replica is ready.
     async fn follow_members(&self) {
         loop {
-            let reported = plan::collect_state(&self.own_status());
+            let status = self.own_status();
+            let reported = plan::collect_state(&status);
             let merged = self.merge_state(&reported).await;
             if let Err(error) = merged
                 && !*self.is_leaving.lock().await
@@ -122,10 +123,14 @@ impl Restarts {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
 
-            let is_ready = self.api.is_ready().await;
+            // In a roll, a replica is done when it is ready, so it is not ready before it has its indexes. Replicas and
+            // commands of earlier releases, which know nothing of loading, then wait too.
+            let is_rolling = self.state().roll.as_ref().is_some_and(plan::is_running);
+            let is_awaited = is_rolling && status.loading_voters.contains(&status.id);
+            let is_ready = !is_awaited && self.api.is_ready().await;
             self.report.send_if_modified(|report| std::mem::replace(&mut report.is_ready, is_ready) != is_ready);
 
-            let is_busy = !is_ready || self.state().roll.as_ref().is_some_and(plan::is_running);
+            let is_busy = !is_ready || is_rolling;
             tokio::time::sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
         }
     }
