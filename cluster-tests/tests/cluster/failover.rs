@@ -251,8 +251,8 @@ async fn a_leader_is_elected_on_slow_disks() -> Result<()> {
 }
 
 /// Every replica keeps the in-memory indexes of the controllers and the scheduler for a tenant's cluster that has Pods,
-/// and none for an idle cluster. A new leader serves both clusters. A restarted replica says that it is loading until it
-/// has its indexes again.
+/// and none for an idle cluster. A new leader serves both clusters. A restarted replica says that it is loading until
+/// it has its indexes again.
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_keep_indexes_unless_a_cluster_is_idle() -> Result<()> {
     let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;

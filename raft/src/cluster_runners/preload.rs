@@ -49,7 +49,8 @@ pub(super) fn track(runner: &'static str, loading: LoadingGuard, limit: Duration
     PendingPreload { _receiver: receiver }
 }
 
-/// Whether a cluster is large or may have timed objects. Parses no object, and so costs far less than loading the index.
+/// Whether a cluster is large or may have timed objects. Parses no object, and so costs far less than loading the
+/// index.
 pub(super) fn is_needed<R: ClusterRunner>(view: &View, cluster: &str) -> Result<bool, RunnerError> {
     for (group, resource) in R::TIMED_RESOURCES {
         let prefix = KeyPrefix::resource(cluster, group, resource)?;

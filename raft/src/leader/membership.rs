@@ -357,8 +357,9 @@ impl Membership {
         }
     }
 
-    /// If this replica is elected while it loads its indexes, transfers leadership to a voter that has them. That happens
-    /// if this replica had the longer log, so that the other voter could not win. Returns once the loading is over.
+    /// If this replica is elected while it loads its indexes, transfers leadership to a voter that has them. That
+    /// happens if this replica had the longer log, so that the other voter could not win. Returns once the loading is
+    /// over.
     pub(crate) async fn give_way_while_loading(&self, lease: &Lease, mut leadership: watch::Receiver<Leadership>) {
         while leadership.changed().await.is_ok() && lease.loading.is_loading() {
             let Some(leader) = leadership.borrow_and_update().held() else { continue };
