@@ -6,6 +6,7 @@
 //! - [`status`], [`alarms`] and `metrics`: what a replica reports about itself.
 //! - [`admin`]: changes to the control plane itself.
 //! - [`leader_request`] and [`while_leading`]: services and work that run on the leader.
+//! - `together`: several writes in one log entry.
 //! - `relay`: streams of bytes to other members, for the layers above.
 //!
 //! The other files are tests that need the internals of a whole replica.
@@ -36,6 +37,8 @@ pub(crate) mod status;
 mod tasks;
 #[cfg(test)]
 mod tests;
+#[cfg(not(simulated))]
+mod together;
 mod while_leading;
 
 use std::any::Any;

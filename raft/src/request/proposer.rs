@@ -8,7 +8,8 @@
 //! define; keys and requests expire by it. A *session* is one process lifetime of a replica, within which that replica
 //! numbers its requests.
 //!
-//! *Background* writes, such as Kubernetes Events, have a queue of their own that yields to all other writes.
+//! *Background* writes, such as Kubernetes Events, have a queue of their own that yields to all other writes. In a calm
+//! cluster they wait briefly for another write, to share its entry.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -53,6 +54,8 @@ const IN_FLIGHT_MAX: usize = 3;
 /// A background entry yields to other writes for at most this long. Otherwise one busy tenant would keep all Kubernetes
 /// Events from being written.
 const BACKGROUND_YIELD_MAX: Duration = Duration::from_millis(500);
+/// Background writes wait this long for an entry that they can share, before they get an entry of their own.
+const BACKGROUND_WAIT: Duration = Duration::from_millis(50);
 /// Maximum size of the background writes in one entry, which bounds how long the next proposal may wait for them. The
 /// write that crosses this size is still included.
 const BACKGROUND_ENTRY_BYTES_MAX: usize = 64 << 10;
@@ -102,11 +105,12 @@ struct QueuedCommand {
 struct Queue {
     items: VecDeque<QueuedCommand>,
     bytes: usize,
-    /// The background writes. They are proposed while nothing else is queued or in flight, or after
-    /// [`BACKGROUND_YIELD_MAX`].
+    /// The background writes. They are proposed while no entry is in flight, or after [`BACKGROUND_YIELD_MAX`].
     background: VecDeque<(QueuedCommand, Claim)>,
-    /// When the next background entry is due, within the rate limit.
+    /// When the rate limit admits further background writes.
     background_at: Option<Instant>,
+    /// When the queued background writes stop waiting for an entry to share.
+    background_alone_at: Option<Instant>,
     /// Requests queued or in flight; submitting one of them again has no effect.
     known: HashSet<Key>,
     /// Two sequence numbers for each session. The session's replica has received the outcomes of all its requests below
@@ -114,6 +118,29 @@ struct Queue {
     acknowledged: BTreeMap<u64, (u64, u64)>,
     /// Whether an entry is needed just for its time stamp.
     advance_time: bool,
+}
+
+impl Queue {
+    /// When the background writes are due in an entry of their own.
+    fn background_due(&self) -> Option<Instant> {
+        if self.background.is_empty() { None } else { self.background_at.max(self.background_alone_at) }
+    }
+
+    /// Moves the next background writes into `proposal`, and counts them against their rate limit.
+    fn move_background(&mut self, proposal: &mut Proposal, leader: LeaderId, now: Instant) {
+        let mut bytes = 0;
+        while bytes < BACKGROUND_ENTRY_BYTES_MAX
+            && let Some((item, _claim)) = self.background.pop_front()
+        {
+            if item.fence == Some(leader) {
+                bytes += item.bytes;
+                proposal.add(item);
+            }
+        }
+
+        let pause = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_mul(1_000) / BACKGROUND_BYTES_PER_SECOND;
+        self.background_at = Some(now + Duration::from_millis(pause));
+    }
 }
 
 /// The leader's queue, and the task that empties it.
@@ -129,6 +156,8 @@ pub(crate) struct Proposer {
 #[derive(Default)]
 struct Proposal {
     entry: Entry,
+    /// The size of the commands that were queued.
+    bytes: usize,
     keys: Vec<Key>,
     done: Vec<oneshot::Sender<bool>>,
     reservations: Vec<Reservation>,
@@ -137,6 +166,7 @@ struct Proposal {
 impl Proposal {
     fn add(&mut self, item: QueuedCommand) {
         self.entry.commands.push(item.command);
+        self.bytes += item.bytes;
         if let Some(key) = item.key {
             self.keys.push(key);
         }
@@ -251,8 +281,8 @@ impl Proposer {
 
     /// Accepts a write that no request waits for. The returned channel yields `true` once the write is applied.
     ///
-    /// The write is proposed within a rate limit, when there is nothing else to propose or after
-    /// `BACKGROUND_YIELD_MAX`. It is dropped when the leadership ends.
+    /// The write is proposed within a rate limit, when no entry is in flight or after `BACKGROUND_YIELD_MAX`. It is
+    /// dropped when the leadership ends.
     pub(crate) fn background(
         &self,
         txn: Txn,
@@ -272,7 +302,7 @@ impl Proposer {
         let (done, receiver) = oneshot::channel();
         let command = Command { kind: Some(command::Kind::Txn(txn)) };
         if queue.background.is_empty() {
-            queue.background_at = queue.background_at.max(Some(TypeConfig::now()));
+            queue.background_alone_at = Some(TypeConfig::now() + BACKGROUND_WAIT);
         }
         let item = QueuedCommand { command, bytes, key: None, fence: Some(leader), done: Some(done), reservation };
         queue.background.push_back((item, claim));
@@ -282,35 +312,45 @@ impl Proposer {
         Ok(receiver)
     }
 
-    /// Returns the next background entry if the rate limit admits one. `in_flight` is the number of proposals in flight.
+    /// Takes the next entry to propose. `in_flight` is the number of proposals in flight.
+    fn take_next(&self, leader: LeaderId, requests: &Requests, in_flight: usize, now: Instant) -> Option<Proposal> {
+        if let Some(background) = self.take_background(leader, in_flight, now) {
+            return Some(background);
+        }
+
+        let mut proposal = self.take(leader, requests)?;
+        if in_flight == 0 {
+            self.add_background(&mut proposal, leader, now);
+        }
+        Some(proposal)
+    }
+
+    /// Adds background writes to a small entry of other writes, if the rate limit admits them.
+    fn add_background(&self, proposal: &mut Proposal, leader: LeaderId, now: Instant) {
+        let mut queue = self.queue.lock();
+        let is_admitted = !queue.background.is_empty() && queue.background_at.is_none_or(|at| at <= now);
+        if is_admitted && proposal.bytes <= BACKGROUND_ENTRY_BYTES_MAX {
+            queue.move_background(proposal, leader, now);
+        }
+    }
+
+    /// Returns an entry that has only background writes, if one is due.
     fn take_background(&self, leader: LeaderId, in_flight: usize, now: Instant) -> Option<Proposal> {
         let mut queue = self.queue.lock();
         let is_idle = in_flight == 0 && queue.items.is_empty() && !queue.advance_time;
         let delay = if is_idle { Duration::ZERO } else { BACKGROUND_YIELD_MAX };
-        if queue.background.is_empty() || queue.background_at.is_some_and(|at| now < at + delay) {
+        if now < queue.background_due()? + delay {
             return None;
         }
 
         let mut proposal = Proposal::default();
-        let mut bytes = 0;
-        while bytes < BACKGROUND_ENTRY_BYTES_MAX
-            && let Some((item, _claim)) = queue.background.pop_front()
-        {
-            if item.fence == Some(leader) {
-                bytes += item.bytes;
-                proposal.add(item);
-            }
-        }
-
-        let pause = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_mul(1_000) / BACKGROUND_BYTES_PER_SECOND;
-        queue.background_at = Some(now + Duration::from_millis(pause));
+        queue.move_background(&mut proposal, leader, now);
         (!proposal.entry.commands.is_empty()).then_some(proposal)
     }
 
     /// When the next background entry is due.
     fn background_due(&self) -> Option<Instant> {
-        let queue = self.queue.lock();
-        if queue.background.is_empty() { None } else { queue.background_at }
+        self.queue.lock().background_due()
     }
 
     /// Asks for a log entry soon, even an empty one, so that the cluster time in the log advances.
@@ -357,10 +397,10 @@ impl Proposer {
             }
         }
 
-        let mut bytes = 0;
         while let Some(next) = queue.items.front() {
-            let full = proposal.entry.commands.len() >= ENTRY_COMMANDS_MAX || bytes + next.bytes > BATCH_BYTES_MAX;
-            if full && bytes > 0 {
+            let is_long = proposal.entry.commands.len() >= ENTRY_COMMANDS_MAX;
+            let is_full = is_long || proposal.bytes + next.bytes > BATCH_BYTES_MAX;
+            if is_full && proposal.bytes > 0 {
                 break;
             }
 
@@ -375,7 +415,6 @@ impl Proposer {
                 continue;
             }
 
-            bytes += item.bytes;
             proposal.add(item);
         }
 
@@ -407,8 +446,7 @@ impl Proposer {
                 None => self.clear(&requests),
                 Some(leader) => {
                     while in_flight.len() < IN_FLIGHT_MAX {
-                        let background = self.take_background(leader, in_flight.len(), TypeConfig::now());
-                        let next = background.or_else(|| self.take(leader, &requests));
+                        let next = self.take_next(leader, &requests, in_flight.len(), TypeConfig::now());
                         let Some(mut proposal) = next else { break };
                         let (at_ms, wall_ms) = clock.stamp();
                         proposal.entry.at_ms = at_ms;
@@ -513,7 +551,39 @@ mod tests {
         assert!(proposer.take_background(LEADER, 2, due + BACKGROUND_YIELD_MAX).is_some());
     }
 
-    /// Background writes are proposed when nothing else waits, in small entries and within their rate limit. They do not
+    /// Background writes wait for another write and share its entry, unless an entry is in flight or that write is large.
+    #[tokio::test]
+    async fn background_writes_share_the_entry_of_a_calm_cluster() {
+        for (in_flight, bytes, commands) in [(0, 10, 2), (1, 10, 1), (0, 100 << 10, 1)] {
+            let (proposer, _leadership) = leading();
+            let requests = Requests::new(Mark::default());
+            let now = TypeConfig::now();
+            let _done = queue_events(&proposer, &Pool::new(BACKGROUND_WRITES));
+            assert!(proposer.take_next(LEADER, &requests, 0, now).is_none(), "they wait");
+
+            proposer.submit(7, 0, [(txn(bytes), None)]).expect("accepted");
+            let proposal = proposer.take_next(LEADER, &requests, in_flight, now).expect("a write waits");
+            assert_eq!(proposal.entry.commands.len(), commands, "{in_flight} in flight, {bytes} bytes");
+        }
+    }
+
+    #[tokio::test]
+    async fn shared_entries_keep_the_rate_limit_of_background_writes() {
+        let (proposer, _leadership) = leading();
+        let requests = Requests::new(Mark::default());
+        let pool = Pool::new(BACKGROUND_WRITES);
+        let now = TypeConfig::now();
+
+        let commands = [0, 1, 100].map(|after_ms| {
+            let _done = queue_events(&proposer, &pool);
+            proposer.submit(7, 0, [(txn(10), None)]).expect("accepted");
+            let proposal = proposer.take_next(LEADER, &requests, 0, now + Duration::from_millis(after_ms));
+            proposal.expect("a write waits").entry.commands.len()
+        });
+        assert_eq!(commands, [2, 1, 3]);
+    }
+
+    /// Background writes get an entry of their own when nothing else waits, in small entries and within their rate limit. They do not
     /// outlive the leadership.
     #[tokio::test]
     async fn background_writes_yield_to_all_others() {

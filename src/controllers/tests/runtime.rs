@@ -633,3 +633,72 @@ async fn a_small_deployment_overtakes_owners_of_large_pods() {
     assert!(created[..OWNERS].iter().any(|name| name.starts_with("web-")), "{created:?}");
     bench.end().await;
 }
+
+impl Bench {
+    /// Waits, without a timer, until `done` returns true after a change of the cluster.
+    async fn watch_until(&self, what: &str, done: impl AsyncFn(&Self) -> bool) {
+        let cluster = KeyPrefix::cluster("default").expect("valid");
+        let mut changes = self.replica.watch(cluster, self.replica.own_view().revision());
+        while !done(self).await {
+            let changed = tokio::time::timeout(DEADLINE, changes.next()).await;
+            changed.unwrap_or_else(|_| panic!("never happened: {what}")).expect("watched");
+        }
+    }
+
+    /// Returns the resources of the changes after `revision`, in their order.
+    fn list_changed_resources(&self, revision: Revision) -> Vec<String> {
+        let (events, _) = self.replica.own_view().changes("default", revision, 100).expect("readable");
+        events.iter().map(|event| event.key.parts().resource.to_owned()).collect()
+    }
+}
+
+/// The controllers answer the deletion of a Pod in one log entry, and the readiness of its replacement in another.
+#[tokio::test]
+async fn replacing_a_pod_takes_few_entries() {
+    let bench = Bench::start().await;
+    let web = key("apps", "deployments", "web");
+    let service = json!({"spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}});
+    bench.put(&key("", "nodes", "n1"), node()).await;
+    bench.put(&key("", "services", "web"), service).await;
+    bench.put(&web, deployment(3)).await;
+    bench.until("three Pods available", async |bench| rolled_out(bench, 3, "web:1").await).await;
+    bench.until("the Events", async |bench| bench.list("", "events").await.len() == 4).await;
+
+    // Stop the controllers' clock, so that a slow host ends no turn early. It stands still while a blocking task runs.
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || released.recv_timeout(DEADLINE));
+    tokio::time::pause();
+    bench.controllers.reconcile_now("default").await.expect("they run");
+
+    let before = bench.replica.status();
+    let (old, ..) = bench.list("", "pods").await.remove(0);
+    bench.change(&old, |pod| pod["metadata"]["deletionTimestamp"] = json!("2100-01-01T00:00:00Z")).await;
+    bench.watch_until("the next Event", async |bench| bench.list("", "events").await.len() == 5).await;
+
+    let mut pods = bench.list("", "pods").await.into_iter();
+    let (new, _, mut pod) = pods.find(|(_, _, pod)| pod["status"]["phase"] == "Pending").expect("a new Pod");
+    pod["spec"]["nodeName"] = json!("n1");
+    bench.put(&new, pod.clone()).await;
+    bench.replica.propose(Txn::new(Vec::new(), vec![Op::delete(&old)]), DEADLINE).await.expect("removed");
+    pod["status"] = json!({"phase": "Running", "podIP": "10.0.0.2", "conditions": [
+        {"type": "Ready", "status": "True", "lastTransitionTime": "2026-01-08T10:00:00Z"}]});
+    bench.put(&new, pod).await;
+    bench.watch_until("three Pods available again", async |bench| rolled_out(bench, 3, "web:1").await).await;
+    bench.controllers.reconcile_now("default").await.expect("they run");
+
+    let entries = [
+        "pods",
+        "pods replicasets deployments endpointslices endpoints",
+        "events",
+        "pods",
+        "pods",
+        "pods",
+        "replicasets deployments endpointslices endpoints",
+    ];
+    assert_eq!(bench.list_changed_resources(Revision::new(before.revision)).join(" "), entries.join(" "));
+    assert_eq!(bench.replica.status().applied_index - before.applied_index, entries.len() as u64);
+
+    tokio::time::resume();
+    drop(release);
+    bench.end().await;
+}

@@ -73,6 +73,8 @@ pub struct Plan {
     pub(crate) owner_spec: Option<SpecVersion>,
     /// Whether the plan counts as full, whatever its size.
     is_closed: bool,
+    /// The number of writes, from the first one on, that can linger: see [`Plan::let_linger`].
+    lingering_writes: usize,
 }
 
 /// The totals of a plan's writes.
@@ -179,6 +181,17 @@ impl Plan {
         let full = self.is_closed || is_long || is_large;
         self.more |= full;
         full
+    }
+
+    /// Notes that no controller acts on the writes so far, and that another plan for the same object is likely to follow
+    /// soon. Unless it gets further writes, the plan *lingers*: the runtime waits briefly for that other plan, which then
+    /// makes this one unnecessary.
+    pub(crate) const fn let_linger(&mut self) {
+        self.lingering_writes = self.writes.len();
+    }
+
+    pub(crate) const fn can_linger(&self) -> bool {
+        !self.writes.is_empty() && self.writes.len() == self.lingering_writes
     }
 
     pub(crate) const fn close(&mut self) {

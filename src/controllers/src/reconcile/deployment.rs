@@ -9,6 +9,7 @@
 //!
 //! A *plan* is the writes of one reconcile, which are committed as one transaction.
 
+pub(crate) mod follow_up;
 mod revisions;
 mod scaling;
 mod sets;

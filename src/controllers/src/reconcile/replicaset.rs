@@ -88,6 +88,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
                 break;
             }
         }
+        count_created_pods(&mut status, plan.size.admitted);
     } else if present > desired {
         let surplus = choose_surplus_pods(view, object, present - desired);
         refused_deletion = delete_pods(&mut plan, view, &reference, &surplus, context.now)?;
@@ -103,10 +104,32 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             plan.rely_on(key, set.revision);
         }
     } else {
+        let can_linger = plan.writes.is_empty() && differs_only_in_terminating(&set.value["status"], &status);
         field::set(&mut set.value, &["status"], status);
         plan.update(set);
+        if can_linger {
+            plan.let_linger();
+        }
     }
     Ok(plan)
+}
+
+/// Adds the Pods that a plan creates to the status that the same plan writes, which saves writing the status again.
+fn count_created_pods(status: &mut Value, created: usize) {
+    if created == 0 {
+        return;
+    }
+
+    for name in ["replicas", "fullyLabeledReplicas"] {
+        let present = status[name].as_u64().unwrap_or_default();
+        field::set(status, &[name], present + created as u64);
+    }
+}
+
+fn differs_only_in_terminating(stored: &Value, status: &Value) -> bool {
+    let mut status = status.clone();
+    field::keep(&mut status, stored, &["terminatingReplicas"]);
+    status == *stored
 }
 
 fn choose_surplus_pods<'a>(view: &View<'a>, set: &'a Object, count: usize) -> Vec<&'a Arc<Object>> {

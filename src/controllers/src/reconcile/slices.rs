@@ -81,6 +81,8 @@ pub(super) struct Unwritten {
 enum Difference {
     Nowhere,
     Metadata,
+    /// The slice only has to lose terminating endpoints, which get no new traffic while a ready one exists.
+    Terminated,
     Content,
 }
 
@@ -102,6 +104,7 @@ impl Slices<'_> {
         let mut existing = existing.into_iter();
         let mut unwritten = Unwritten::default();
         let mut relabeled = Vec::new();
+        let mut cleaned = 0;
         for Slice { group, members } in slices {
             if plan.is_full() {
                 break;
@@ -112,6 +115,10 @@ impl Slices<'_> {
             match (existing.next(), content) {
                 (Some(mut known), Some((group, content))) => match self.update(&mut known, content) {
                     Difference::Content => plan.update(known),
+                    Difference::Terminated => {
+                        cleaned += 1;
+                        plan.update(known);
+                    }
                     Difference::Metadata => relabeled.push(known),
                     Difference::Nowhere => {
                         let known = known.into_stored();
@@ -143,6 +150,10 @@ impl Slices<'_> {
             unwritten.refusal = unwritten.refusal.or(plan.admit_group(request, view, context.now)?);
         }
 
+        // The replacement of a terminated Pod is likely to change the slice again soon.
+        if cleaned > 0 && cleaned == plan.writes.len() && unwritten.refusal.is_none() {
+            plan.let_linger();
+        }
         Ok(unwritten)
     }
 
@@ -178,9 +189,11 @@ impl Slices<'_> {
         self.annotate(&mut known.value);
 
         if !has_content {
+            let is_cleaned =
+                slice.has_ports_of(known) && lacks_only_terminating(&slice.endpoints, known.fields().endpoints());
             field::set(&mut known.value, &["endpoints"], slice.endpoints);
             field::set(&mut known.value, &["ports"], slice.ports);
-            return Difference::Content;
+            return if is_cleaned { Difference::Terminated } else { Difference::Content };
         }
         if known.value.get("metadata") == metadata.as_ref() { Difference::Nowhere } else { Difference::Metadata }
     }
@@ -214,6 +227,19 @@ impl Group {
         let endpoints = members.iter().filter_map(|member| self.endpoints.get_mut(*member).map(Value::take));
         Self { address_type: self.address_type, endpoints: endpoints.collect(), ports: self.ports.clone() }
     }
+}
+
+/// Whether `wanted` is `stored` without some endpoints that are terminating and not ready.
+fn lacks_only_terminating(wanted: &[Value], stored: &[Value]) -> bool {
+    let mut wanted = wanted.iter().peekable();
+    for endpoint in stored {
+        let conditions = &endpoint["conditions"];
+        let is_terminating = conditions["terminating"] == true && conditions["ready"] == false;
+        if wanted.next_if_eq(&endpoint).is_none() && !is_terminating {
+            return false;
+        }
+    }
+    wanted.next().is_none()
 }
 
 /// Returns the address and the name of the target, which identify an endpoint whatever its conditions are.

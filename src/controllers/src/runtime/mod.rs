@@ -3,8 +3,8 @@
 //! which the runner writes as one transaction. A cluster is *idle* if it is small, has not changed lately, and has no
 //! objects that need a reconcile as time passes.
 //!
-//! A runner writes plans with `Replica::propose_local` and Events with `Replica::propose_background`. Both fail once
-//! the leadership has ended, so a runner that has not noticed the end yet can do no harm.
+//! A runner writes plans with `Replica::propose_together` and Events with `Replica::propose_background`. Both fail
+//! once the leadership has ended, so a runner that has not noticed the end yet can do no harm.
 //!
 //! - `index.rs` keeps the cache of one cluster current, on every replica.
 //! - `runner.rs` is the leader's loop for one cluster: watch, reconcile, write.

@@ -3,7 +3,7 @@
 //! the view shows its own last write.
 //!
 //! A unit of *work* is a controller with a key. The *view* is the cached state that reconciles read. A write *can wait*
-//! if it only updates counts in a status.
+//! if it only updates counts in a status. A write *lingers* while it waits for a later one that makes it unnecessary.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -23,12 +23,17 @@ const REST: u32 = 20;
 /// A rest that would be shorter than this is omitted.
 const REST_MIN: Duration = Duration::from_millis(10);
 const REST_MAX: Duration = Duration::from_secs(1);
+/// Work is delayed only once its rests add up to more than this. So the few reconciles that one change causes follow
+/// their causes at once, and their writes share log entries with those of other controllers.
+const REST_CREDIT: Duration = Duration::from_millis(250);
 /// Once this many rests are remembered, the ended ones are removed.
 const RESTING: usize = 1_000;
 /// The least time between two writes of one key, if the writes can wait.
 const PACE: Duration = Duration::from_secs(1);
 /// Once `paced` has this many entries, those that no longer delay a write are removed.
 const PACED: usize = 1_000;
+/// How long a write lingers.
+const LINGER: Duration = Duration::from_millis(100);
 /// Once `written` has this many entries, the writes that the view already shows are removed.
 const WRITTEN: usize = 1_000;
 /// The capacity that an empty queue keeps.
@@ -47,10 +52,12 @@ pub(super) struct Queue {
     later: BTreeMap<(Instant, u64), Work>,
     due: HashMap<Work, (Instant, u64)>,
     failures: HashMap<Work, u32>,
-    /// Work that rests, and until when.
+    /// When the rests of each work would end without [`REST_CREDIT`].
     resting: HashMap<Work, Instant>,
     /// The time at which each work has last made a write that can wait.
     paced: HashMap<Work, Instant>,
+    /// The work whose write lingers, and until when.
+    lingering: HashMap<Work, Instant>,
     sequence: u64,
     /// The number of entries that have left `ready`.
     taken: u64,
@@ -116,13 +123,16 @@ impl Queue {
 
         while let Some(work) = self.ready.pop_front() {
             self.taken += 1;
-            if let Some(until) = self.resting.get(&work).copied().filter(|until| *until > now) {
+            let owed = self.resting.get(&work).map(|until| until.duration_since(now)).unwrap_or_default();
+            if owed > REST_CREDIT {
                 self.queued.remove(&work);
-                self.push_at(work, until);
+                self.push_at(work, now + owed.saturating_sub(REST_CREDIT));
                 continue;
             }
 
-            self.resting.remove(&work);
+            if owed.is_zero() {
+                self.resting.remove(&work);
+            }
             match self.written.get(&work) {
                 Some(written) if *written > reached => {
                     self.sequence += 1;
@@ -147,7 +157,7 @@ impl Queue {
         None
     }
 
-    /// Begins the rest of work whose reconcile has lasted for `took`.
+    /// Adds to the rest of work whose reconcile has lasted for `took`.
     pub(super) fn rest(&mut self, work: Work, took: Duration, now: Instant) {
         let pause = took.saturating_mul(REST).min(REST_MAX);
         if pause < REST_MIN {
@@ -157,7 +167,8 @@ impl Queue {
         if self.resting.len() >= RESTING {
             self.resting.retain(|_, until| *until > now);
         }
-        self.resting.insert(work, now + pause);
+        let until = self.resting.entry(work).or_insert(now);
+        *until = now.max(*until) + pause;
     }
 
     /// Ends all rests, and queues the work that has waited for their end.
@@ -201,6 +212,29 @@ impl Queue {
         }
         self.paced.insert(work.clone(), now);
         true
+    }
+
+    /// Returns whether a write that can linger still has to. If so, this ends the work, and queues it for the time at which
+    /// the write is due. If not, the caller calls [`Queue::end_lingering`].
+    pub(super) fn linger(&mut self, work: &Work, now: Instant) -> bool {
+        let due = *self.lingering.entry(work.clone()).or_insert(now + LINGER);
+        if due <= now {
+            return false;
+        }
+
+        self.done(work);
+        self.push_at(work.clone(), due);
+        true
+    }
+
+    /// Notes that the write that has lingered is made now, or is not needed any more.
+    pub(super) fn end_lingering(&mut self, work: &Work) {
+        self.lingering.remove(work);
+    }
+
+    /// Whether the last attempt of this work has failed.
+    pub(super) fn has_failed(&self, work: &Work) -> bool {
+        self.failures.contains_key(work)
     }
 
     /// Queues the work again after a pause that doubles with every failure.
@@ -321,13 +355,48 @@ mod tests {
         assert!(queue.is_due(&work("a"), now + PACE));
     }
 
+    /// Further reconciles do not prolong the time for which a write lingers.
+    #[test]
+    fn a_write_lingers_for_a_limited_time() {
+        let mut queue = Queue::default();
+        let now = Instant::now();
+        assert!(queue.linger(&work("a"), now));
+        assert!(queue.linger(&work("a"), now + LINGER / 2));
+        assert_eq!(queue.next_due(), Some(now + LINGER));
+        assert!(!queue.linger(&work("a"), now + LINGER));
+
+        queue.end_lingering(&work("a"));
+        assert!(queue.linger(&work("a"), now + LINGER), "the next write lingers again");
+    }
+
+    /// A few reconciles follow each other at once, but a long series takes only its share of the time.
+    #[test]
+    fn rests_add_up() {
+        let mut queue = Queue::default();
+        let start = Instant::now();
+        let mut now = start;
+        let mut begun_ms = Vec::new();
+        while begun_ms.len() < 6 {
+            queue.push(work("a"));
+            if queue.pop(now, Revision::ZERO).is_none() {
+                now = queue.next_due().expect("it rests");
+                continue;
+            }
+            begun_ms.push((now - start).as_millis());
+            queue.rest(work("a"), Duration::from_millis(5), now);
+            queue.done(&work("a"));
+        }
+
+        assert_eq!(begun_ms, [0, 0, 0, 50, 150, 250]);
+    }
+
     /// Work that took long is repeated later, however often it is pushed, unless `hurry` is called. Short work is not
     /// delayed.
     #[test]
     fn long_work_rests() {
         let mut queue = Queue::default();
         let now = Instant::now();
-        for (took, is_delayed) in [(Duration::from_micros(400), false), (Duration::from_millis(5), true)] {
+        for (took, is_delayed) in [(Duration::from_micros(400), false), (Duration::from_millis(20), true)] {
             queue.push(work("a"));
             assert!(queue.pop(now, Revision::ZERO).is_some());
             queue.rest(work("a"), took, now);
@@ -339,7 +408,7 @@ mod tests {
 
         queue.push(work("a"));
         assert_eq!(queue.pop(now, Revision::ZERO), None);
-        assert_eq!(queue.next_due(), Some(now + Duration::from_millis(100)));
+        assert_eq!(queue.next_due(), Some(now + Duration::from_millis(400) - REST_CREDIT));
 
         queue.hurry();
         assert_eq!(queue.pop(now, Revision::ZERO), Some(work("a")));

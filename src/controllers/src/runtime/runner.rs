@@ -2,10 +2,10 @@
 //! to the cache, reconciles the keys that they queue, and proposes the resulting plans.
 //!
 //! A *plan* is the writes of one reconcile, and *work* is a controller with a key to reconcile. A *turn* is a bounded
-//! run of reconciles between two reads of the watch. The *resync* queues every object once under a new leader. A
-//! *pause* is the time for which a key may create no objects after its plan was refused as a whole. A cluster is *idle*
-//! if it is small and has not changed lately. Its runner ends when nothing is left to do, and a later change starts a
-//! new one.
+//! run of reconciles between two reads of the watch; its plans share one log entry. The *resync* queues every object once
+//! under a new leader. A *pause* is the time for which a key may create no objects after its plan was refused as a
+//! whole. A cluster is *idle* if it is small and has not changed lately. Its runner ends when nothing is left to do, and
+//! a later change starts a new one.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use quilt_objects::admission::pod_security::Level;
 use quilt_objects::admission::review::Unanswered;
 use quilt_objects::rules::system_objects;
 use quilt_objects::rules::validate::Rules;
-use quilt_proto::{Event, Key, KeyPrefix, Record};
+use quilt_proto::{Event, Key, KeyPrefix, Record, Txn};
 use quilt_raft::{
     Changes, Consistency, DISK_RESERVE, Decision, Feature, LeaderId, Limit, ProposeError, Replica, RunnerError,
     RunnerInbox, Turn,
@@ -36,6 +36,7 @@ use crate::plan::admission::FAILED_ADMISSION;
 use crate::plan::pace::WritePaces;
 use crate::plan::runaway::Runaways;
 use crate::plan::{EventType, PendingEvent, Plan};
+use crate::reconcile::deployment::follow_up;
 use crate::runtime::charges::Charges;
 use crate::runtime::index::{Cache, Index, Noted, RECENT};
 use crate::runtime::large_plans::LargePlans;
@@ -164,6 +165,8 @@ pub(super) struct Runner<'a> {
     /// [`WritePaces::count_plan`].
     resume_at: Instant,
     large_plans: LargePlans,
+    /// The plans of the present turn, which are proposed at its end.
+    planned: Vec<(Proposed, Txn)>,
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
     /// The keys that wait for a webhook. They do not keep other keys from writing.
     in_review: FuturesUnordered<BoxFuture<'static, (Work, Result<Attempt, Unanswered>)>>,
@@ -203,6 +206,7 @@ impl<'a> Runner<'a> {
             retries: Retries::default(),
             resume_at: Instant::now(),
             large_plans: LargePlans::default(),
+            planned: Vec::new(),
             in_flight: FuturesUnordered::new(),
             in_review: FuturesUnordered::new(),
             reviewed: HashMap::new(),
@@ -356,7 +360,7 @@ impl<'a> Runner<'a> {
         let turn = Instant::now();
         for _ in 0..STEPS_MAX {
             let is_over = turn.elapsed() > TURN_MAX || self.resume_at > Instant::now();
-            if is_over || self.in_flight.len() >= IN_FLIGHT_MAX {
+            if is_over || self.in_flight.len() + self.planned.len() >= IN_FLIGHT_MAX {
                 break;
             }
             if let Some(work) = self.large_plans.begin_turn(Instant::now()) {
@@ -379,6 +383,7 @@ impl<'a> Runner<'a> {
             }
         }
 
+        self.propose_planned();
         self.write_events();
         // Yield to other tasks, so that the watch can deliver changes before the next turn, even if more work is ready.
         tokio::task::yield_now().await;
@@ -415,7 +420,7 @@ impl<'a> Runner<'a> {
             pause: self.memory.runaways.find_pause(&work, context.cluster_ms),
         };
 
-        let plan = match work.0.reconcile(&view, &work.1, &mut context) {
+        let plan = match self.make_plan(&work, &view, &mut context) {
             Ok(plan) => plan,
             Err(error) => {
                 tracing::warn!(controller = work.0.name(), key = ?work.1, %error, "reconcile failed");
@@ -444,6 +449,17 @@ impl<'a> Runner<'a> {
         may_rest
     }
 
+    fn make_plan(&self, work: &Work, view: &View<'_>, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
+        let mut plan = work.0.reconcile(view, &work.1, context)?;
+
+        // After a failure the plan stays alone. Otherwise a Deployment that changes all the time would get no Pods.
+        let may_follow_up = self.shared.enabled.contains(&Controller::Deployment) && !self.queue.has_failed(work);
+        if may_follow_up && !plan.lacks_answers() {
+            follow_up::add_status(&mut plan, view, work, context)?;
+        }
+        Ok(plan)
+    }
+
     fn retry_planning(&mut self, work: &Work) {
         self.large_plans.end_turn(work);
         self.queue.failed(work, Instant::now());
@@ -464,6 +480,12 @@ impl<'a> Runner<'a> {
         }
         let admitted = paused_until.is_none().then_some(plan.size.admitted);
 
+        let requested = self.inbox.run_requests.is_waiting();
+        if plan.can_linger() && !requested && self.queue.linger(&work, now) {
+            return;
+        }
+        self.queue.end_lingering(&work);
+
         if plan.writes.is_empty() {
             if admitted.is_some() {
                 self.refusals.accept(&work, 0);
@@ -480,7 +502,6 @@ impl<'a> Runner<'a> {
             return;
         }
 
-        let requested = self.inbox.run_requests.is_waiting();
         if plan.can_wait && !requested && !self.queue.is_due(&work, Instant::now()) {
             return;
         }
@@ -496,7 +517,7 @@ impl<'a> Runner<'a> {
             return self.queue.push_at(work, at);
         }
 
-        self.propose(work, plan, admitted);
+        self.add_to_turn(work, plan, admitted);
     }
 
     /// Handles a plan that was refused as a whole. Its key is reconciled again, either to create fewer objects or to
@@ -531,7 +552,7 @@ impl<'a> Runner<'a> {
         self.queue.push(work);
     }
 
-    fn propose(&mut self, work: Work, plan: Plan, admitted: Option<usize>) {
+    fn add_to_turn(&mut self, work: Work, plan: Plan, admitted: Option<usize>) {
         self.memory.runaways.note_proposal(&self.cache.cluster, &work, &plan, self.shared.replica.cluster_time_ms());
 
         let txn = plan.txn().by(format!("system:controller:{}", work.0.name()));
@@ -551,9 +572,15 @@ impl<'a> Runner<'a> {
             admitted,
             span: Span::current(),
         };
-        let replica = self.shared.replica.clone();
-        let leader = self.leader;
-        self.in_flight.push(Box::pin(async move { Done::Plan(proposed, replica.propose_local(leader, txn).await) }));
+        self.planned.push((proposed, txn));
+    }
+
+    fn propose_planned(&mut self) {
+        let (plans, txns): (Vec<_>, Vec<_>) = self.planned.drain(..).unzip();
+        let outcomes = self.shared.replica.propose_together(self.leader, txns);
+        for (proposed, outcome) in plans.into_iter().zip(outcomes) {
+            self.in_flight.push(Box::pin(async move { Done::Plan(proposed, outcome.await) }));
+        }
     }
 
     /// Returns the recorders of Events, the most urgent first.

@@ -31,6 +31,7 @@ mod node;
 mod outage;
 mod quota;
 mod refused;
+mod replacement;
 mod restored_volumes;
 mod rollout;
 mod runaway;

@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use super::World;
 use crate::plan::Plan;
+use crate::reconcile::deployment::follow_up;
 use crate::view::ReconcileContext;
 use crate::view::entropy::Entropy;
 use crate::view::reviews::{AccountReviews, Reviewers};
@@ -104,6 +105,13 @@ impl World {
 
         reviews.fetch().now_or_never().expect("it answers at once").expect("the questions end");
         None
+    }
+
+    /// Adds the status of a Deployment to the plan of its ReplicaSet, as the runtime does.
+    pub(crate) fn follow_up(&self, plan: &mut Plan, work: &Work, entropy: &Entropy) {
+        let reviews = make_reviews(work, self.webhook.clone());
+        let context = ReconcileContext { now: self.now, cluster_ms: self.cluster_ms, entropy: entropy.clone() };
+        follow_up::add_status(plan, &self.make_view(work, &reviews), work, &context).expect("readable");
     }
 
     /// Repeats the reconcile of `plan` under a webhook that allows everything. Describes both plans if they differ.

@@ -22,6 +22,7 @@ use quilt_values::stored::StoredObject;
 use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
+pub(crate) use self::requests::is_any_change_wanted;
 use self::requests::{Requests, Verdict};
 use crate::plan::pace::choose_pause;
 use crate::plan::{EventType, ObjectReference, Plan, Size, Write, pods};

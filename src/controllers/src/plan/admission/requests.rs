@@ -393,7 +393,8 @@ fn is_namespace(kind: &Kind) -> bool {
     Resource::from(kind) == Resource::new("", "namespaces")
 }
 
-fn is_any_change_wanted(reviews: &Reviews, kind: &Kind) -> bool {
+/// Whether a webhook or a policy may match an update or a deletion of an object of this kind.
+pub(crate) fn is_any_change_wanted(reviews: &Reviews, kind: &Kind) -> bool {
     let is_wanted = |operation, subresource| reviews.are_wanted(Action { operation, kind, subresource });
     is_wanted(Operation::Delete, "")
         || ["", "status", "scale", "finalize"].into_iter().any(|part| is_wanted(Operation::Update, part))

@@ -60,12 +60,16 @@ impl Leader {
         };
 
         let entropy = random.entropy();
-        let plan = self.cache.plan_under(self.cache.webhook.clone(), &work, &entropy);
+        let mut plan = self.cache.plan_under(self.cache.webhook.clone(), &work, &entropy);
         if self.cache.webhook.is_none()
             && !plan.writes.is_empty()
             && let Some(detail) = self.cache.find_effect_of_review(&plan, &work, &entropy)
         {
             return Err(Violation { rule: "a reviewer that allows everything changes no result", detail });
+        }
+
+        if !self.queue.has_failed(&work) {
+            self.cache.follow_up(&mut plan, &work, &entropy);
         }
 
         let evicted = outages.check(&self.cache, &plan)?;
