@@ -178,7 +178,18 @@ pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
     rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }
 
+/// Makes all clients of this process offer the key exchanges of kubectl, in its order, so that a benchmark's connection
+/// costs a server what a user's does. ring lacks two of them, X25519MLKEM768 and P-521.
+pub fn offer_key_exchanges_of_kubectl() -> Result<()> {
+    let mut provider = crypto_provider();
+    provider.kx_groups.push(rustls::crypto::ring::kx_group::SECP384R1);
+    ensure!(provider.install_default().is_ok(), "a client has been created already");
+    Ok(())
+}
+
 /// Begins the configuration of a TLS client.
 pub(crate) fn tls_client() -> Result<rustls::ConfigBuilder<rustls::ClientConfig, rustls::WantsVerifier>> {
-    Ok(rustls::ClientConfig::builder_with_provider(crypto_provider().into()).with_safe_default_protocol_versions()?)
+    let installed = rustls::crypto::CryptoProvider::get_default().cloned();
+    let provider = installed.unwrap_or_else(|| crypto_provider().into());
+    Ok(rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?)
 }

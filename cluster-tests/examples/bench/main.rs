@@ -9,6 +9,7 @@ mod churn;
 mod neighbours;
 mod node;
 mod quilt;
+mod report;
 mod schedule;
 mod store;
 mod tunnel;
@@ -26,6 +27,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[command(name = "bench", bin_name = "./scripts/bench", max_term_width = 110)]
 enum Benchmark {
     Upstream(upstream::Arguments),
+    Report(report::Arguments),
     Store(store::Arguments),
     Api(api::Arguments),
     Quilt(quilt::Arguments),
@@ -40,8 +42,11 @@ enum Benchmark {
 
 #[tokio::main]
 async fn main() -> Result<()> {
+    cluster_tests::client::offer_key_exchanges_of_kubectl()?;
+
     match Benchmark::parse() {
         Benchmark::Upstream(arguments) => upstream::run(arguments).await,
+        Benchmark::Report(arguments) => report::run(&arguments),
         Benchmark::Store(arguments) => store::run(arguments).await,
         Benchmark::Api(arguments) => api::run(arguments).await,
         Benchmark::Quilt(arguments) => quilt::run(arguments).await,

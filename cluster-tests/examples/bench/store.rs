@@ -12,13 +12,14 @@ use serde_json::json;
 /// Benchmark the store of three replicas of quiltd side by side with three members of etcd.
 ///
 /// The two sides use the same disk, and get load in turn, for short periods (slices). Each slice is compared with the
-/// other side's next one, and the result has the median of these ratios with its 95 % confidence interval. Without
+/// other side's next one, and the result has the median of these ratios with their range. Without
 /// --rate, a client sends its next request when the last one is answered (closed loop).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     options: Options,
-    /// Requests due per second over all clients (open loop). Latency counts from when a request was due.
+    /// Requests due per second over all clients (open loop). Latency counts from when a request was due. The
+    /// rows `calm-put` have 50 a second without this flag.
     #[arg(long, value_name = "N")]
     rate: Option<u64>,
     /// How often the leader is lost in each way (kill, pause, hand-over), on each side.

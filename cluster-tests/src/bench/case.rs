@@ -7,6 +7,7 @@
 use wildmatch::WildMatchPattern;
 
 use super::client::Freshness;
+use super::counts::{LATENCY, QUANTITIES, Through};
 use super::load::{SliceResult, Work};
 use super::pairs::Pair;
 
@@ -27,6 +28,8 @@ pub enum What {
     Load(Work),
     /// Syncs of the disk per put.
     Syncs,
+    /// What servers that are otherwise idle do for one put.
+    CalmPut(Through),
     /// The pause in writes when the leader is lost.
     Gap(LeaderLoss),
     /// Memory and elections during one and a half million writes.
@@ -74,9 +77,12 @@ const SMALL: usize = 256;
 const LARGE: usize = 1_024;
 
 /// All cases, in the order in which they run.
-pub const ALL: [Case; 21] = [
+pub const ALL: [Case; 23] = [
     // Idle memory is measured first, since memory that was freed earlier would distort it.
     case(What::Idle, 0, 0),
+    // These come before any load, whose compactions would count as their cost.
+    case(What::CalmPut(Through::Leader), 1, SMALL),
+    case(What::CalmPut(Through::Follower), 1, SMALL),
     case(What::IdleWatch, 10_000, SMALL),
     load(Work::Put, 256, SMALL),
     load(Work::Put, 256, LARGE),
@@ -179,7 +185,8 @@ impl Case {
                 "watch-fanout" "1/s" per_second, "watch-fanout-p50" "ms" p50, "watch-fanout-p99" "ms" p99,
                 "cpu-us-per-delivery" "us" cpu_us,
             ],
-            What::Syncs | What::Gap(_) | What::Soak | What::ColdStart | What::IdleWatch | What::Idle => &[],
+            What::Syncs | What::CalmPut(_) | What::Gap(_) => &[],
+            What::Soak | What::ColdStart | What::IdleWatch | What::Idle => &[],
         }
     }
 
@@ -199,6 +206,10 @@ impl Case {
         let names: Vec<&str> = match self.what {
             What::Load(_) => self.quantities().iter().map(|quantity| quantity.name).collect(),
             What::Syncs => vec!["fsyncs-per-commit"],
+            What::CalmPut(through) => {
+                let endings = QUANTITIES.iter().map(|(ending, _)| *ending).chain([LATENCY]);
+                return endings.map(|ending| self.name_calm_row(through, ending)).collect();
+            }
             What::Gap(loss) => loss.rows().to_vec(),
             What::Soak => vec!["rss-after-1M-puts", "rss-after-1.5M-puts", "elections"],
             What::ColdStart => vec!["cold-start-1GB"],
@@ -206,6 +217,15 @@ impl Case {
             What::Idle => vec!["idle-cpu", "idle-rss"],
         };
         names.into_iter().map(|name| format!("{name}/{}", self.size())).collect()
+    }
+
+    /// Returns the name of the row for one of the counts of a calm put.
+    pub(super) fn name_calm_row(&self, through: Through, ending: &str) -> String {
+        let server = match through {
+            Through::Leader => "leader",
+            Through::Follower => "follower",
+        };
+        format!("calm-put-{server}{ending}/{}", self.size())
     }
 
     /// Whether the case takes so long that it only runs in a full run, or if requested by name.
@@ -251,6 +271,7 @@ mod tests {
             "watch-fanout/1000c/256B",
             "leader-kill/2c/256B",
             "idle-cpu/0c/0B",
+            "calm-put-follower/wake-ups/1c/256B",
             "leader-pause-max/2c/256B",
             "leader-transfer/3c/256B",
             "rss-after-1M-puts/256c/1KiB",

@@ -17,6 +17,7 @@ pub mod api;
 pub mod case;
 pub mod churn;
 pub mod client;
+pub mod counts;
 pub mod etcd;
 pub mod fanout;
 pub mod gap;

@@ -16,6 +16,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::case::matches;
+use super::pairs::PAIRS;
 use super::report::{self, Results};
 use super::servers::Peer;
 use super::slices::Slices;
@@ -24,8 +25,7 @@ use crate::binary;
 
 /// The length of a slice in a full run.
 const SLICE: Duration = Duration::from_secs(6);
-const PAIRS: usize = 20;
-const PAIRS_QUICK: usize = 5;
+const PAIRS_QUICK: usize = 3;
 
 /// The options of every benchmark.
 #[derive(Debug, Args)]

@@ -1,13 +1,13 @@
-//! Turns pairs of measurements into a [`Row`] of the result: the median of their ratios, and its bootstrap confidence
-//! interval. A pair has one *slice* (a few seconds of load) of quiltd, and one of its *peer*, the system that it is
-//! compared with.
+//! Turns pairs of measurements into a [`Row`] of the result: the median of their ratios, and their range. A pair has one
+//! *slice* (a few seconds of load) of quiltd, and one of its *peer*, the system that it is compared with.
 
-use quilt_test_support::Rng;
 use serde::Serialize;
 
-/// The confidence level of the interval, in thousandths.
-const CONFIDENCE_PERMILLE: usize = 950;
-const RESAMPLES: usize = 2_000;
+/// The default number of pairs. It is the smallest whose range contains the true median in more than 95 % of all runs.
+pub const PAIRS: usize = 6;
+
+/// A quantity of one slice: the end of its row's name, its unit and its value.
+pub type Figure = (&'static str, &'static str, f64);
 
 /// One quantity, measured on both sides right after each other.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -28,9 +28,10 @@ pub struct Row {
     pub peer: Option<f64>,
     /// The median of the pairs' ratios, quiltd to the peer.
     pub ratio: Option<f64>,
-    /// The 95 % interval of that median.
+    /// The lowest and the highest ratio of a pair.
     pub ratio_low: Option<f64>,
     pub ratio_high: Option<f64>,
+    pub pairs: usize,
 }
 
 impl Row {
@@ -41,12 +42,25 @@ impl Row {
         let peer = median(&mut pairs.iter().filter_map(|pair| pair.peer).collect::<Vec<_>>());
 
         let ratios = pairs.iter().filter_map(|pair| pair.peer.filter(|peer| *peer > 0.0).map(|peer| pair.ours / peer));
-        let ratios: Vec<f64> = ratios.collect();
-        let ratio = median(&mut ratios.clone());
-        let interval = interval(&ratios);
-        let ratio_low = interval.map(|(low, _)| low);
-        let ratio_high = interval.map(|(_, high)| high);
-        Some(Self { row, unit, ours, peer, ratio, ratio_low, ratio_high })
+        let mut ratios: Vec<f64> = ratios.collect();
+        let ratio = median(&mut ratios);
+        let ratio_low = ratios.iter().copied().reduce(f64::min);
+        let ratio_high = ratios.iter().copied().reduce(f64::max);
+        Some(Self { row, unit, ours, peer, ratio, ratio_low, ratio_high, pairs: pairs.len() })
+    }
+
+    /// Returns a row for each figure. Each pair has the figures of quiltd, and then those of the peer if there is one.
+    /// `name` completes the end of a row's name.
+    pub fn of_figures(name: impl Fn(&str) -> String, pairs: &[Vec<Vec<Figure>>]) -> Vec<Self> {
+        let figures = pairs.first().and_then(|pair| pair.first()).into_iter().flatten();
+        let rows = figures.enumerate().filter_map(|(index, (ending, unit, _))| {
+            let values = pairs.iter().map(|pair| Pair {
+                ours: pair[0][index].2,
+                peer: pair.get(1).and_then(|peer| Some(peer.get(index)?.2)),
+            });
+            Self::of(name(ending), unit, &values.collect::<Vec<_>>())
+        });
+        rows.collect()
     }
 }
 
@@ -60,31 +74,12 @@ fn median(values: &mut [f64]) -> Option<f64> {
     }
 }
 
-/// Returns the bootstrap confidence interval of the median. The seed is fixed, so the result is deterministic.
-fn interval(ratios: &[f64]) -> Option<(f64, f64)> {
-    if ratios.is_empty() {
-        return None;
-    }
-
-    let mut rng = Rng::new(0x51_7c_c1_b7_27_22_0a_95);
-    let mut medians: Vec<f64> = (0..RESAMPLES)
-        .filter_map(|_| {
-            let mut drawn: Vec<f64> = ratios.iter().map(|_| *rng.one(ratios)).collect();
-            median(&mut drawn)
-        })
-        .collect();
-    medians.sort_by(f64::total_cmp);
-
-    let outside = RESAMPLES * (1_000 - CONFIDENCE_PERMILLE) / 2_000;
-    Some((medians[outside], medians[RESAMPLES - 1 - outside]))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A row's ratio is the median of the pairs' ratios, and not the ratio of two medians. One outlier moves neither
-    /// that ratio nor its confidence interval.
+    /// A row's ratio is the median of the pairs' ratios, and not the ratio of two medians. One outlier does not move
+    /// that ratio, but shows in the range.
     #[test]
     fn ratios_are_of_pairs() {
         let mut pairs: Vec<Pair> =
@@ -94,7 +89,7 @@ mod tests {
         let row = Row::of("put".into(), "1/s", &pairs).expect("pairs");
         assert_eq!(row.ratio, Some(2.0));
         assert_eq!(row.ratio_low, Some(2.0));
-        assert_eq!(row.ratio_high, Some(2.0));
+        assert_eq!(row.ratio_high, Some(1_000.0));
     }
 
     /// Without a peer there is no ratio, and without slices no row.

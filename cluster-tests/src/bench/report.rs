@@ -60,7 +60,7 @@ pub fn table(results: &Results) -> String {
 
 /// Returns a heading, and a line for each row.
 pub fn rows<'a>(peer: &str, rows: impl IntoIterator<Item = &'a Row>) -> String {
-    let mut text = align(&["row", "quiltd", peer, "ratio", "95 % interval", "unit"]) + "\n";
+    let mut text = align(&["row", "quiltd", peer, "ratio", "range", "unit"]) + "\n";
     for row in rows {
         text += &line(row);
         text.push('\n');
@@ -91,11 +91,11 @@ pub(super) fn with_goals<const N: usize>(
 fn line(row: &Row) -> String {
     let peer = row.peer.map_or_else(|| "absent".to_owned(), number);
     let ratio = row.ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"));
-    let interval = match (row.ratio_low, row.ratio_high) {
+    let range = match (row.ratio_low, row.ratio_high) {
         (Some(low), Some(high)) => format!("{low:.2} .. {high:.2}"),
         _ => "-".to_owned(),
     };
-    align(&[&row.row, &number(row.ours), &peer, &ratio, &interval, row.unit])
+    align(&[&row.row, &number(row.ours), &peer, &ratio, &range, row.unit])
 }
 
 /// Formats a number with fewer decimals the larger it is.
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
     use crate::bench::pairs::Pair;
 
-    /// A row has its ratio and interval, and shows if there is no peer.
+    /// A row has its ratio and range, and shows if there is no peer.
     #[test]
     fn rows_are_readable() {
         let pairs: Vec<Pair> = (0..5).map(|_| Pair { ours: 20_000.0, peer: Some(10_000.0) }).collect();

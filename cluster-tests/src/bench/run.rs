@@ -7,11 +7,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use quilt_test_support::Rng;
 
 use super::case::{self, Case, LeaderLoss, What};
 use super::client::Freshness;
-use super::load::{SliceResult, Work};
-use super::pairs::{Pair, Row};
+use super::counts::{LONE_PERIOD, Meter, Pace, Through};
+use super::load::{self, SliceResult, Work};
+use super::pairs::{Figure, Pair, Row};
 use super::report::Results;
 use super::servers::{Peer, Servers, Sides};
 use super::slices::{self, Failures, Load, Measured, Slices, slice, spec};
@@ -48,7 +50,7 @@ impl Plan {
     #[must_use]
     pub fn estimate(&self) -> Duration {
         let cases = self.cases().into_iter().map(|case| match case.what {
-            What::Load(_) => self.slices.time(self.slices.pairs),
+            What::Load(_) | What::CalmPut(_) => self.slices.time(self.slices.pairs),
             What::Syncs => self.slices.time(SYNC_PAIRS),
             What::Gap(_) => Duration::from_secs(8) * u32::try_from(self.losses).unwrap_or(u32::MAX),
             What::Soak => Duration::from_secs(600),
@@ -92,6 +94,7 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
                     continue;
                 }
             },
+            What::CalmPut(through) => count_calm_puts(&plan.slices, &sides, &case, through, say).await?,
             What::Gap(loss) => measure_gaps(plan, &mut sides, &case, loss, say).await?,
             What::Soak => measure_soak(plan, &mut sides, &case).await?,
             What::ColdStart => {
@@ -142,6 +145,50 @@ async fn count_syncs(plan: &Plan, sides: &Sides, case: &Case, method: Method) ->
 
     let row = Row::of(format!("fsyncs-per-commit/{}", case.size()), "syncs", &pairs);
     Ok(Measured { failures, ..Measured::counted(row.into_iter().collect(), pairs.len()) })
+}
+
+/// Counts what the servers do for a lone put, less what they do when idle.
+async fn count_calm_puts(
+    slices: &Slices,
+    sides: &Sides,
+    case: &Case,
+    through: Through,
+    say: &mut dyn FnMut(&str),
+) -> Result<Measured> {
+    let meter = Meter::detect();
+    for gap in meter.describe_gaps() {
+        say(&format!("  {gap}"));
+    }
+    let period = slices.rate.map_or(LONE_PERIOD, |rate| Duration::from_nanos(1_000_000_000 / rate.max(1)));
+    // Half of a slice is for the puts, and half for the idle servers.
+    let half = slices.length / 2;
+    let pace = slices.requests.map_or_else(|| Pace::filling(half, period), |count| Pace { count, period });
+    let idle_time = half.min(period.saturating_mul(u32::try_from(pace.count).unwrap_or(u32::MAX)));
+
+    let mut pairs: Vec<Vec<Vec<Figure>>> = Vec::new();
+    for number in 0..slices.pairs {
+        let values = load::random_bytes(number as u64);
+        let mut rng = Rng::new(number as u64);
+        let mut pair = Vec::new();
+        for servers in sides.each() {
+            let mut client = servers.dial()?.connect(through.select(servers.settled().await?)).await?;
+            let put = async || {
+                let from = rng.index(values.len() - case.value_bytes);
+                let key = load::key(case.value_bytes, rng.below(slices.keys));
+                Ok(client.put(key, values.slice(from..from + case.value_bytes)).await?)
+            };
+
+            let pids = servers.pids();
+            let idle = meter.measure_idle(&pids, idle_time).await?;
+            pair.push(meter.measure_lone(&pids, idle, pace, put).await?);
+            // etcd commits its database a tenth of a second after a put, which must not count as idling.
+            tokio::time::sleep(slices::SETTLE).await;
+        }
+        pairs.push(pair);
+    }
+
+    let rows = Row::of_figures(|ending| case.name_calm_row(through, ending), &pairs);
+    Ok(Measured::counted(rows, pairs.len()))
 }
 
 async fn measure_gaps(

@@ -26,7 +26,7 @@ const PROBE_FACTOR: u32 = 2;
 /// The unmeasured start of a slice, in which connections and caches warm up.
 const WARM: Duration = Duration::from_millis(750);
 /// The time after the last answer in which the servers' work still counts as their usage.
-const SETTLE: Duration = Duration::from_millis(300);
+pub(super) const SETTLE: Duration = Duration::from_millis(300);
 /// The number of clients that write every key once.
 const FILLERS: usize = 256;
 /// The estimated time to start a load process.

@@ -4,6 +4,7 @@
 //! counts them and slows the processes down, which changes how many operations share a sync. The result says which one
 //! was used.
 
+use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail};
@@ -48,6 +49,7 @@ pub struct Counting {
 }
 
 impl Counting {
+    /// Starts the counter. perf counts from when this returns, and strace shortly afterwards.
     pub fn start(method: Method, pids: &[u32]) -> Result<Self> {
         let mut command = match method {
             Method::Perf => {
@@ -55,6 +57,8 @@ impl Counting {
                 let pids: Vec<String> = pids.iter().map(ToString::to_string).collect();
                 let mut perf = Command::new("perf");
                 perf.args(["stat", "-x", ",", "-e", &events.join(","), "-p", &pids.join(",")]);
+                // perf counts for as long as this command runs, which is until its input is closed.
+                perf.args(["--", "cat"]);
                 perf
             }
             Method::Strace => {
@@ -67,23 +71,30 @@ impl Counting {
             }
         };
 
-        let command = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let child = command.spawn().context("the counter cannot be started")?;
+        let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().context("the counter cannot be started")?;
+        if method == Method::Perf {
+            // The echo shows that `cat` runs, so perf has attached to all threads.
+            child.stdin.as_mut().context("a pipe")?.write_all(b"\n")?;
+            child.stdout.as_mut().context("a pipe")?.read_exact(&mut [0]).context("perf does not count")?;
+        }
         Ok(Self { child, method })
     }
 
     /// Returns the number of calls since the start.
     pub fn stop(self) -> Result<u64> {
-        crate::process::signal(self.child.id(), Signal::INT)?;
+        if self.method == Method::Strace {
+            crate::process::signal(self.child.id(), Signal::INT)?;
+        }
         let output = self.child.wait_with_output()?;
         let printed = String::from_utf8_lossy(&output.stderr);
 
         let calls = match self.method {
-            // "17,,syscalls:sys_enter_fsync,…"
+            // "17,,syscalls:sys_enter_fsync,…". perf has no count for processes that have not run.
             Method::Perf => printed
                 .lines()
                 .filter_map(|line| line.split_once(",,syscalls:"))
-                .map(|(calls, _)| calls)
+                .map(|(calls, _)| if calls == "<not counted>" { "0" } else { calls })
                 .collect::<Vec<_>>(),
             // "% time  seconds  usecs/call  calls  [errors]  syscall"
             Method::Strace => printed

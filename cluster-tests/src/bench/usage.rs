@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use procfs::process::{Io, Stat, Status};
-use procfs::{CurrentSI, FromRead, KernelStats};
+use procfs::{CpuInfo, Current, CurrentSI, FromRead, KernelStats, Meminfo};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
@@ -122,6 +122,13 @@ pub fn allow_connections(connections: usize) -> Result<()> {
         setrlimit(Resource::Nofile, limit).context("the limit of open files cannot be raised")?;
     }
     Ok(())
+}
+
+/// Returns the model of this host's CPU, and the size of its memory.
+pub fn describe_machine() -> Result<String> {
+    let cpus = CpuInfo::current()?;
+    let gib = Meminfo::current()?.mem_total.div_ceil(1 << 30);
+    Ok(format!("{}, {gib} GiB", cpus.model_name(0).unwrap_or(std::env::consts::ARCH)))
 }
 
 /// CPU time of this host.

@@ -37,7 +37,8 @@ pub fn check_tables(path: &str, table: impl FnMut(&str) -> String) {
     check(path, &fill_tables(&read(path), table));
 }
 
-fn fill_tables(page: &str, mut table: impl FnMut(&str) -> String) -> String {
+/// Returns the page with each marked table replaced by what `table` returns for its name.
+pub fn fill_tables(page: &str, mut table: impl FnMut(&str) -> String) -> String {
     let mut filled = String::new();
     let mut is_table = false;
 

@@ -11,6 +11,7 @@ use cluster_tests::bench::api::case::{ALL, Case};
 use cluster_tests::bench::{syncs, upstream};
 use cluster_tests::binary;
 use cluster_tests::cluster::elements;
+use quilt_test_support::page;
 use serde_json::{Value, json};
 
 /// The rows that are counts instead of times, each with its upper limit.
@@ -68,6 +69,16 @@ fn counts_are_within_their_goals() -> Result<()> {
     Ok(())
 }
 
+/// Lone puts through a follower have their counts.
+#[test]
+fn the_counts_of_a_lone_put_are_measured() -> Result<()> {
+    let (table, written) = run("store", &["--pairs=1", "--requests=10", "--row=calm-put-follower"])?;
+
+    ensure!(read_figure(&written, "calm-put-follower/latency/1c/256B")? > 0.0, "{table}");
+    ensure!(read_figure(&written, "calm-put-follower/wake-ups/1c/256B")? > 0.0, "{table}");
+    Ok(())
+}
+
 /// A short run measures every row of the Kubernetes API, and all requests of its clients succeed.
 #[test]
 fn every_row_of_the_api_is_measured() -> Result<()> {
@@ -100,7 +111,8 @@ fn every_row_of_the_comparison_with_upstream_is_measured() -> Result<()> {
     let quiltd = binary::quiltd()?.display().to_string();
     let sizes =
         ["--pairs=1", "--slice-ms=20", "--pods=6", "--watchers=4", "--kubelets=3", "--failover-pods=6", "--clusters=2"];
-    let (table, written) = run("upstream", &[&sizes[..], &["--against", &quiltd]].concat())?;
+    let (table, written) =
+        run("upstream", &[&sizes[..], &["--calm-pods=2", "--kills=2", "--against", &quiltd]].concat())?;
 
     let parts = [
         "list-protobuf/client",
@@ -110,11 +122,37 @@ fn every_row_of_the_comparison_with_upstream_is_measured() -> Result<()> {
         "cluster-idle/cpu",
         "failover-pods/restart",
         "failover-pods/longest",
+        "failover-pods-silent/longest",
+        "failover-repeated/longest",
+        "calm-read-follower/latency",
+        "calm-write-leader/wake-ups",
+        "calm-replace-pod/written",
     ];
     for name in upstream::names().filter(|name| *name != "cluster-idle").chain(parts) {
         let is_paired = elements(&written["rows"]).any(|row| row["row"] == name && row["peer"].is_number());
         ensure!(is_paired, "{name} is missing: {table}");
         ensure!(read_figure(&written, name)? >= 0.0, "{name} is missing: {table}");
     }
+
+    check_report(&written)
+}
+
+/// Checks that the results of a whole run fill every table of the manual's page, and its chart.
+fn check_report(written: &Value) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let results = directory.path().join("rows.json");
+    let copy = directory.path().join("benchmarks.md");
+    std::fs::write(&results, written.to_string())?;
+    std::fs::write(&copy, page::read("docs/reference/benchmarks.md"))?;
+
+    let output =
+        Command::new(binary::example("bench")?).arg("report").arg(results).arg("--page").arg(&copy).output()?;
+    ensure!(output.status.success(), "{output:?}");
+    ensure!(!String::from_utf8_lossy(&output.stdout).contains("WARNING"), "{output:?}");
+
+    let filled = std::fs::read_to_string(&copy)?;
+    ensure!(filled.contains("| `failover-repeated` | 2 kills in a row, with 6 Pods and 2 clusters |"), "{filled}");
+    let chart = std::fs::read_to_string(copy.with_extension("svg"))?;
+    ensure!(chart.contains(">failover-pods-silent</text>"), "{chart}");
     Ok(())
 }

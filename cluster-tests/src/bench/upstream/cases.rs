@@ -8,9 +8,12 @@ use futures::future::try_join_all;
 use serde_json::json;
 
 use super::answers::{self, APPLY, JSON, MERGE, METADATA, PROTOBUF_FIRST, STRATEGIC, Selector, patch};
+use super::calm::{self, Operation};
+use super::plane::Loss;
 use super::side::{CREATED, FILLED, Side};
 use super::watcher::Watcher;
-use super::{CPU, Figure, failover, kubelets, manifests};
+use super::{CPU, Figure, Sizes, failover, kubelets, manifests};
+use crate::bench::counts::Through;
 use crate::bench::histogram::Histogram;
 use crate::client::Client;
 use crate::cluster::condition;
@@ -19,7 +22,7 @@ use crate::cluster::condition;
 ///
 /// Except for `deployment`, those that change or add Pods come after those that read them. Those that create objects
 /// come late, since the faster side creates more, and the sides' states then differ.
-pub(super) const CASES: [(&str, Work); 23] = [
+pub(super) const CASES: [(&str, Work); 32] = [
     ("deployment", Work::Deployment),
     ("memory", Work::Memory),
     ("get", Work::Send(Request::Get)),
@@ -38,11 +41,20 @@ pub(super) const CASES: [(&str, Work); 23] = [
     ("create-configmap", Work::Send(Request::CreateConfigMap)),
     ("create-custom", Work::Send(Request::CreateCustom)),
     ("create-pod", Work::Send(Request::CreatePod)),
-    ("kubelets", Work::Kubelets),
+    ("calm-idle", Work::Calm(Operation::Idle)),
+    ("calm-read-leader", Work::Calm(Operation::Read(Through::Leader))),
+    ("calm-read-follower", Work::Calm(Operation::Read(Through::Follower))),
+    ("calm-write-leader", Work::Calm(Operation::Write(Through::Leader))),
+    ("calm-write-follower", Work::Calm(Operation::Write(Through::Follower))),
+    ("calm-replace-pod", Work::Calm(Operation::ReplacePod)),
     ("cluster-create", Work::CreateClusters),
     ("cluster-idle", Work::IdleClusters),
-    ("failover-clusters", Work::Failover(State::ManyClusters)),
-    ("failover-pods", Work::Failover(State::ManyPods)),
+    ("failover-clusters", Work::Failover(State::ManyClusters, Loss::Killed)),
+    ("failover-clusters-silent", Work::Failover(State::ManyClusters, Loss::Silent)),
+    ("kubelets", Work::Kubelets),
+    ("failover-pods", Work::Failover(State::ManyPods, Loss::Killed)),
+    ("failover-pods-silent", Work::Failover(State::ManyPods, Loss::Silent)),
+    ("failover-repeated", Work::RepeatedFailover),
 ];
 
 pub(super) const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/created/deployments";
@@ -72,15 +84,20 @@ pub(super) enum Work {
     Kubelets,
     CreateClusters,
     IdleClusters,
-    Failover(State),
+    /// One operation at a time, in a cluster in which nothing else happens.
+    Calm(Operation),
+    Failover(State, Loss),
+    /// Many kills in a row, with many Pods and many clusters. Upstream is left out.
+    RepeatedFailover,
 }
 
 /// What the servers hold while a case is measured. The servers are started anew for each of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Filled,
-    Kubelets,
+    Calm,
     ManyClusters,
+    /// Cases add Pods until they have enough, so that the failovers need not create those of the kubelets again.
     ManyPods,
 }
 
@@ -103,17 +120,33 @@ pub(super) enum Request {
 impl Work {
     pub(super) const fn state(self) -> State {
         match self {
-            Self::Kubelets => State::Kubelets,
+            Self::Calm(_) => State::Calm,
+            Self::Kubelets | Self::RepeatedFailover => State::ManyPods,
             Self::CreateClusters | Self::IdleClusters => State::ManyClusters,
-            Self::Failover(state) => state,
+            Self::Failover(state, _) => state,
             _ => State::Filled,
         }
     }
 
-    /// Whether the case can be measured in CPU instructions of the server instead of in CPU time. That needs a count
-    /// that depends only on the requests, and not on how long they take.
+    /// Whether the case has counts that depend only on the requests, and not on how long they take. These are the CPU
+    /// instructions of the server, or what a calm cluster counts.
     pub(super) const fn is_counted(self) -> bool {
-        matches!(self, Self::Send(_) | Self::List(_) | Self::WatchByLabel | Self::WatchByNode)
+        matches!(self, Self::Send(_) | Self::List(_) | Self::WatchByLabel | Self::WatchByNode | Self::Calm(_))
+    }
+
+    pub(super) const fn is_failover(self) -> bool {
+        matches!(self, Self::Failover(..) | Self::RepeatedFailover)
+    }
+
+    /// Returns how many slices of each side the case has.
+    pub(super) fn count_slices(self, sizes: &Sizes) -> usize {
+        match self {
+            Self::RepeatedFailover => sizes.kills,
+            // Upstream waits out the same timeouts each time, which take about a minute.
+            Self::Failover(_, Loss::Silent) => sizes.pairs.min(2),
+            Self::Kubelets | Self::IdleClusters | Self::Failover(..) => sizes.slow_pairs(),
+            _ => sizes.pairs,
+        }
     }
 
     pub(super) async fn prepare(self, side: &mut Side) -> Result<()> {
@@ -129,7 +162,7 @@ impl Work {
             }
             Self::WatchByLabel => {
                 let selector = |_| Selector::Group(WATCHED_GROUP.to_owned());
-                side.watchers = Watcher::open(side, count_watched(side), selector).await?;
+                side.watchers = Watcher::open(side, side.sizes.label_watchers(), selector).await?;
             }
             Self::WatchByNode => {
                 side.add_nodes(side.sizes.watchers).await?;
@@ -137,8 +170,10 @@ impl Work {
             }
             Self::Kubelets => Box::pin(kubelets::prepare(side)).await?,
             Self::CreateClusters => Box::pin(failover::prepare_clusters(side)).await?,
-            Self::Failover(State::ManyPods) => Box::pin(failover::prepare(side, side.sizes.failover_pods)).await?,
-            Self::Latency | Self::Deployment | Self::Memory | Self::IdleClusters | Self::Failover(_) => {}
+            Self::Calm(_) => Box::pin(calm::prepare(side)).await?,
+            Self::Failover(State::ManyPods, _) => Box::pin(failover::prepare(side, side.sizes.failover_pods)).await?,
+            Self::RepeatedFailover => Box::pin(failover::prepare_repeated(side)).await?,
+            Self::Latency | Self::Deployment | Self::Memory | Self::IdleClusters | Self::Failover(..) => {}
         }
         Ok(())
     }
@@ -161,7 +196,9 @@ impl Work {
             Self::Kubelets => return Box::pin(kubelets::measure(side, slice)).await,
             Self::CreateClusters => return Box::pin(failover::create_clusters(side, slice)).await,
             Self::IdleClusters => return failover::measure_idle_clusters(side, slice).await,
-            Self::Failover(_) => return Box::pin(failover::measure(side, slice)).await,
+            Self::Calm(operation) => return Box::pin(calm::measure(side, operation)).await,
+            Self::Failover(_, loss) => return Box::pin(failover::measure(side, loss)).await,
+            Self::RepeatedFailover => return Box::pin(failover::measure_repeated(side)).await,
         };
 
         Ok(vec![("", side.unit(), cost.servers)])
@@ -169,7 +206,7 @@ impl Work {
 
     /// Creates Pods and waits until the watchers have them. Returns how many.
     async fn create_watched(self, side: &Side) -> Result<usize> {
-        let count = count_watched(side);
+        let count = side.sizes.label_watchers();
         let watchers = &side.watchers;
         let pod = |_| {
             let number = side.take_number();
@@ -268,12 +305,6 @@ impl Request {
             }
         }
     }
-}
-
-/// Returns the number of new Pods in a slice with watchers, which is also the number of watchers with a label selector.
-/// It is 30 % of the number of watchers that select Pods by node.
-fn count_watched(side: &Side) -> usize {
-    (side.sizes.watchers * 3).div_ceil(10)
 }
 
 fn check_items<T: std::fmt::Debug>(items: &[T], expected: usize, is_right: impl Fn(&T) -> bool) -> Result<()> {

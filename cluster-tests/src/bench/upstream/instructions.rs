@@ -1,21 +1,14 @@
 //! Counts the CPU instructions of a single replica with callgrind. The counts hardly depend on the machine or on its
-//! load, so they can be compared with those in `cluster-tests/instructions.json`.
-//!
-//! A *row* is one named measurement in the benchmark's results.
+//! load, so they can be compared with recorded ones.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::bench::pairs::Row;
-
 pub(super) const UNIT: &str = "thousand instructions";
-/// A count may exceed the recorded one by this share.
-const GROWTH_MAX: f64 = 0.1;
 
 /// Writes a script that runs `quiltd` and its children under callgrind. Counting is off until `Counter::start`, so that
 /// quiltd starts sooner.
@@ -66,36 +59,5 @@ impl Counter {
         let sum = sum + total.parse::<f64>()? / 1e3;
         self.dumped.set((dumps + 1, sum));
         Ok(sum)
-    }
-}
-
-/// Returns the instruction counts of these rows, in the form in which they are recorded.
-#[must_use]
-pub fn record(rows: &[Row]) -> BTreeMap<String, u64> {
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts are small and not negative")]
-    rows.iter().filter(|row| row.unit == UNIT).map(|row| (row.row.clone(), row.ours.round() as u64)).collect()
-}
-
-/// Returns one sentence for each row that has grown too much, or has no recorded count.
-#[must_use]
-pub fn find_growth(counts: &BTreeMap<String, u64>, recorded: &BTreeMap<String, u64>) -> Vec<String> {
-    let check = |(row, count): (&String, &u64)| match recorded.get(row) {
-        Some(before) if *count as f64 <= *before as f64 * (1.0 + GROWTH_MAX) => None,
-        Some(before) => Some(format!("{row} has grown from {before} to {count} {UNIT}")),
-        None => Some(format!("{row} has no recorded count")),
-    };
-    counts.iter().filter_map(check).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn growth_by_more_than_a_tenth_is_found() {
-        let table = |rows: &[(&str, u64)]| rows.iter().map(|(row, count)| ((*row).to_owned(), *count)).collect();
-        let found =
-            find_growth(&table(&[("a", 110), ("b", 111), ("c", 1)]), &table(&[("a", 100), ("b", 100), ("d", 1)]));
-        assert_eq!(found, ["b has grown from 100 to 111 thousand instructions", "c has no recorded count"]);
     }
 }

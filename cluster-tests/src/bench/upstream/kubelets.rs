@@ -27,9 +27,8 @@ const CHURN_EVERY: usize = 50;
 
 pub(super) async fn prepare(side: &mut Side) -> Result<()> {
     let kubelets = side.sizes.kubelets;
-    side.create_namespace("created").await?;
     side.add_nodes(kubelets).await?;
-    side.create_all(CREATED, kubelets * PODS_EACH, |number| pod(number, kubelets)).await?;
+    side.prepare_pods(CREATED, kubelets * PODS_EACH, |number| pod(number, kubelets)).await?;
 
     let shared = &*side;
     let create = |number| async move {

@@ -63,6 +63,21 @@ pub(super) fn pod_status(restarts: usize) -> Value {
             "restartCount": restarts, "state": {"running": {"startedAt": time(0)}}}]}})
 }
 
+/// Returns the status of a running Pod with an address, which differs for each `number`.
+pub(super) fn addressed_pod_status(number: usize) -> Value {
+    let address = format!("10.42.{}.{}", number / 250 % 250, number % 250 + 1);
+    let mut status = pod_status(0);
+    status["status"]["podIPs"] = json!([{"ip": address}]);
+    status["status"]["podIP"] = address.into();
+    status
+}
+
+/// Returns a Service for the Pods of the Deployment with this name.
+pub(super) fn service(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
+        "spec": {"selector": {"group": name}, "ports": [{"name": "http", "port": 80}]}})
+}
+
 /// Returns a Deployment whose Pods have its name as their label `group`.
 pub(super) fn deployment(name: &str, replicas: usize) -> Value {
     let labels = json!({"group": name});

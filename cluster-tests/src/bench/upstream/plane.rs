@@ -2,9 +2,10 @@
 //! without limits on requests. A *host* is one of three groups of processes that are killed together.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::Signal;
 use serde_json::json;
 use tempfile::TempDir;
@@ -15,7 +16,7 @@ use crate::bench::servers::{raise_budget, stop_backups};
 use crate::binary;
 use crate::client::{Client, Credential};
 use crate::cluster::{Cluster, Plan, Shape, elements, free_address, text};
-use crate::process::Process;
+use crate::process::{Process, ProcessState, ignore_host_settings};
 use crate::wait::{until, within};
 
 /// How long Nodes stay ready without a heartbeat. No real kubelet runs, so the timeout is the longest that quiltd
@@ -28,8 +29,20 @@ pub enum Programs {
     Quiltd(Option<PathBuf>),
     /// A single replica of the build under test, whose instructions are counted.
     Counted,
-    /// A directory with etcd, kube-apiserver, kube-controller-manager and kube-scheduler.
-    Upstream(PathBuf),
+    Upstream {
+        /// A directory with kube-apiserver, kube-controller-manager and kube-scheduler.
+        programs: PathBuf,
+        etcd: PathBuf,
+    },
+}
+
+/// How the host that leads is lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Loss {
+    /// Its processes get SIGKILL, so their connections close.
+    Killed,
+    /// Its processes get SIGSTOP, so their connections stay open, as when the host fails.
+    Silent,
 }
 
 impl Programs {
@@ -38,7 +51,7 @@ impl Programs {
         match self {
             Self::Quiltd(None) | Self::Counted => "quiltd",
             Self::Quiltd(Some(_)) => "other build",
-            Self::Upstream(_) => "upstream",
+            Self::Upstream { .. } => "upstream",
         }
     }
 
@@ -47,8 +60,8 @@ impl Programs {
         match self {
             Self::Quiltd(program) => version(&program.clone().map_or_else(binary::quiltd, Ok)?),
             Self::Counted => version(&binary::quiltd()?),
-            Self::Upstream(programs) => {
-                Ok(format!("{}, etcd {}", version(&programs.join("kube-apiserver"))?, version(&programs.join("etcd"))?))
+            Self::Upstream { programs, etcd } => {
+                Ok(format!("{} on etcd {}", version(&programs.join("kube-apiserver"))?, version(etcd)?))
             }
         }
     }
@@ -63,12 +76,14 @@ pub(super) struct Plane {
     /// Upstream's processes: the members of etcd, the API servers, and then controller manager and scheduler of each
     /// host that has them.
     processes: Vec<Process>,
-    /// The host whose controller manager and scheduler are active rather than on standby.
-    active: usize,
+    /// The host that is killed or silent.
+    lost: Option<usize>,
     directory: TempDir,
 }
 
 const HOSTS: usize = 3;
+/// The index of the first controller manager among upstream's processes.
+const CONTROLLERS: usize = 2 * HOSTS;
 /// The longest time that a server may need to start with a large state.
 const RESTART_LIMIT: Duration = Duration::from_secs(600);
 
@@ -90,7 +105,7 @@ impl Plane {
                 let plane = Box::pin(Self::start_quiltd(plan, directory)).await?;
                 Ok(Self { counter: plane.pids().pop().map(|pid| Counter::new(pid, plane.directory.path())), ..plane })
             }
-            Programs::Upstream(programs) => Box::pin(Self::start_upstream(programs, directory)).await,
+            Programs::Upstream { programs, etcd } => Box::pin(Self::start_upstream(programs, etcd, directory)).await,
         }
     }
 
@@ -106,20 +121,36 @@ impl Plane {
         Some(self.clients[number % self.clients.len()].with(key))
     }
 
-    /// Restarts upstream's controller manager and scheduler with leader election, and returns whether this is upstream.
-    /// They run without election until then, because they would lose their lease and exit while all CPUs are busy.
-    pub(super) async fn restart_with_election(&mut self) -> Result<bool> {
-        for process in self.processes.iter_mut().skip(2 * HOSTS) {
+    pub(super) const fn is_upstream(&self) -> bool {
+        self.cluster.is_none()
+    }
+
+    /// Whether upstream has a second controller manager and scheduler.
+    pub(super) const fn has_standby(&self) -> bool {
+        self.processes.len() > CONTROLLERS + 2
+    }
+
+    /// Ends upstream's controller manager and scheduler.
+    pub(super) async fn stop_controllers(&mut self) -> Result<()> {
+        for process in self.processes.iter_mut().skip(CONTROLLERS) {
             process.kill().await?;
+        }
+        Ok(())
+    }
+
+    /// Starts upstream's controller manager and scheduler again, now with leader election. They run without election
+    /// until then, because they would lose their lease and exit while all CPUs are busy.
+    pub(super) fn start_with_election(&mut self) -> Result<()> {
+        for process in self.processes.iter_mut().skip(CONTROLLERS) {
             process.arguments.retain(|flag| flag != "--leader-elect=false");
             process.start()?;
         }
-        Ok(self.cluster.is_none())
+        Ok(())
     }
 
     /// Starts a second controller manager and scheduler, with the API server of the second host.
     pub(super) fn start_standby(&mut self) -> Result<()> {
-        for index in 2 * HOSTS..self.processes.len() {
+        for index in CONTROLLERS..self.processes.len() {
             let Process { program, arguments, log, .. } = &self.processes[index];
             let arguments = arguments.iter().map(|flag| flag.replace("kubeconfig-0", "kubeconfig-1")).collect();
             let mut standby = Process::new(program.clone(), arguments, log.with_extension("standby.log"));
@@ -129,49 +160,105 @@ impl Plane {
         Ok(())
     }
 
-    /// Returns the index of the host that runs the controllers.
-    pub(super) async fn find_leader(&self) -> Result<usize> {
-        let Some(cluster) = &self.cluster else { return Ok(self.active) };
-        let leader = cluster.leader().await?;
+    /// Starts those of upstream's controller managers and schedulers again that have lost their lease and exited, as
+    /// their kubelet would.
+    pub(super) fn revive_controllers(&mut self) -> Result<()> {
+        for (index, process) in self.processes.iter_mut().skip(CONTROLLERS).enumerate() {
+            if self.lost != Some(index / 2) && process.ended()?.is_some() {
+                process.start()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the control plane is healthy, and returns the index of the host that runs the controllers. For quiltd
+    /// it runs `quiltd status --wait`, as an operator would.
+    pub(super) async fn wait_for_leader(&self) -> Result<usize> {
+        let Some(cluster) = &self.cluster else {
+            return until("an active controller manager", || async { self.find_active() }).await;
+        };
+
+        let manifest = cluster.manifest();
+        let addresses: Vec<&str> = manifest.replicas.iter().map(|replica| replica.api.as_str()).collect();
+        let mut status = Command::new(&cluster.dev()?.program);
+        ignore_host_settings(&mut status);
+        status.args(["status", &format!("--wait={}s", RESTART_LIMIT.as_secs()), "--output=jsonpath={.leader}"]);
+        status.env("QUILTD_ADDRESS", addresses.join(",")).env("QUILTD_CA", &manifest.ca);
+        status.env("QUILTD_TOKEN_FILE", Path::new(&manifest.ca).with_file_name("admin.key"));
+        status.env("QUILTD_STATE_DIR", self.directory.path().join("client-state"));
+
+        let output = tokio::process::Command::from(status).output().await.context("quiltd cannot be started")?;
+        ensure!(output.status.success(), "quiltd status --wait: {}", String::from_utf8_lossy(&output.stderr));
+        let leader: u16 = String::from_utf8_lossy(&output.stdout).trim().parse().context("the status has no leader")?;
         cluster.ids().iter().position(|id| *id == leader).context("a leader among the replicas")
     }
 
+    /// Returns the host of upstream's controller manager that holds the lease. The lease itself names only the machine,
+    /// which is the same for both, so the logs have to tell.
+    fn find_active(&self) -> Result<usize> {
+        if !self.has_standby() {
+            return Ok(0);
+        }
+
+        for (host, manager) in self.processes[CONTROLLERS..].iter().step_by(2).enumerate() {
+            let log = manager.output()?.to_lowercase();
+            let since_start = log.rsplit("attempting to acquire leader lease").next().unwrap_or_default();
+            if manager.is_alive() && since_start.contains("successfully acquired lease") {
+                return Ok(host);
+            }
+        }
+        bail!("no controller manager holds the lease")
+    }
+
+    /// Returns the servers of a host, and then its controller manager and scheduler if it has them.
     fn processes_of(&mut self, host: usize) -> Result<Vec<&mut Process>> {
         if let Some(cluster) = &mut self.cluster {
             return Ok(vec![cluster.process_mut(cluster.ids()[host])?]);
         }
 
-        let own = [host, HOSTS + host, 2 * (HOSTS + host), 2 * (HOSTS + host) + 1];
+        let own = [host, HOSTS + host, CONTROLLERS + 2 * host, CONTROLLERS + 2 * host + 1];
         Ok(self.processes.iter_mut().enumerate().filter(|(index, _)| own.contains(index)).map(|(_, own)| own).collect())
     }
 
-    /// Kills all processes of a host. It does not wait for their end, which takes longer the more memory they have.
-    pub(super) fn kill(&mut self, host: usize) -> Result<()> {
-        self.active = usize::from(host == 0);
+    /// Signals all processes of a host. It does not wait for their end, which takes longer the more memory they have.
+    pub(super) fn lose(&mut self, host: usize, loss: Loss) -> Result<()> {
+        self.lost = Some(host);
         for process in self.processes_of(host)? {
-            process.signal(Signal::KILL)?;
+            process.signal(if loss == Loss::Killed { Signal::KILL } else { Signal::STOP })?;
         }
         Ok(())
     }
 
-    /// Starts the processes of a killed host. Returns how long it took until its API was ready.
-    pub(super) async fn restart(&mut self, host: usize) -> Result<Duration> {
-        for process in self.processes_of(host)? {
+    /// Starts the killed processes of the lost host, or lets the silent ones continue. Returns when that began. It does
+    /// not wait until a replica of quiltd is ready.
+    pub(super) async fn bring_back(&mut self) -> Result<Instant> {
+        let host = self.lost.take().context("no host is lost")?;
+        let client = self.clients[host].clone();
+        let mut servers = self.processes_of(host)?;
+        let mut controllers = servers.split_off(servers.len().min(2));
+
+        // A silent controller has lost its lease, and would exit as soon as it continued.
+        for process in &mut controllers {
+            process.kill().await?;
+        }
+        for process in servers.iter_mut().filter(|process| process.state() != ProcessState::Paused) {
             process.wait_until_killed().await?;
         }
 
         let begun = Instant::now();
-        let client = self.clients[host].clone();
-        for (index, process) in self.processes_of(host)?.into_iter().enumerate() {
-            if index == 2 {
-                // Wait for the API server before starting the controller manager, which exits if it has to wait long.
-                wait_ready(&client).await?;
+        for process in servers {
+            if process.state() == ProcessState::Paused {
+                process.signal(Signal::CONT)?;
+            } else {
+                process.start()?;
             }
+        }
+        for process in controllers {
+            // The controller manager exits if it has to wait long for its API server.
+            wait_ready(&client).await?;
             process.start()?;
         }
-
-        wait_ready(&client).await?;
-        Ok(begun.elapsed())
+        Ok(begun)
     }
 
     async fn start_quiltd(plan: Plan, directory: TempDir) -> Result<Self> {
@@ -188,12 +275,12 @@ impl Plane {
         let clients = cluster.ids().into_iter().map(|id| cluster.admin(id)).collect::<Result<Vec<_>>>()?;
         wait_for_path(&clients, "/readyz", &[]).await?;
         wait_for_path(&clients, DEFAULT_ACCOUNT, &[]).await?;
-        Ok(Self { clients, counter: None, cluster: Some(cluster), processes: Vec::new(), active: 0, directory })
+        Ok(Self { clients, counter: None, cluster: Some(cluster), processes: Vec::new(), lost: None, directory })
     }
 
-    async fn start_upstream(programs: &Path, directory: TempDir) -> Result<Self> {
+    async fn start_upstream(programs: &Path, etcd: &Path, directory: TempDir) -> Result<Self> {
         // etcd's certificate is for 127.0.0.1, so the other servers use it too.
-        let Etcd { dial, members: mut processes } = Etcd::start(&programs.join("etcd"), directory.path())?;
+        let Etcd { dial, members: mut processes } = Etcd::start(etcd, directory.path())?;
         let files = directory.path().display().to_string();
         let start = |program: &str, number: usize, flags: &str| {
             let flags = flags.split_whitespace().map(|flag| flag.replace("FILES", &files)).collect();
@@ -232,7 +319,7 @@ impl Plane {
         processes.push(start("kube-controller-manager", 0, &flags)?);
         processes.push(start("kube-scheduler", 0, UNTHROTTLED)?);
         wait_for_path(&clients, DEFAULT_ACCOUNT, &processes).await?;
-        Ok(Self { clients, counter: None, cluster: None, processes, active: 0, directory })
+        Ok(Self { clients, counter: None, cluster: None, processes, lost: None, directory })
     }
 }
 
@@ -251,7 +338,7 @@ const API_SERVER: &str = "--bind-address=127.0.0.1 --advertise-address=192.0.2.1
 const UNTHROTTLED: &str =
     "--kubeconfig=FILES/kubeconfig-0 --secure-port=0 --leader-elect=false --kube-api-qps=5000 --kube-api-burst=5000";
 
-async fn wait_ready(client: &Client) -> Result<()> {
+pub(super) async fn wait_ready(client: &Client) -> Result<()> {
     within(RESTART_LIMIT, "a restarted server is ready", || async {
         client.get("/readyz").await?.expect(200).map(drop)
     })

@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 
+use super::calm::Calm;
 use super::plane::{Plane, Programs};
 use super::watcher::Watcher;
 use super::{CPU, EMPTY, Figure, Plan, Sizes, instructions, manifests};
@@ -18,6 +19,8 @@ use crate::client::Client;
 
 /// The number of concurrent requests.
 const AT_ONCE: usize = 24;
+/// The number of concurrent requests that prepare a state. With more of them, more writes share a sync.
+const FILLING_AT_ONCE: usize = 96;
 /// The collection of the Pods that exist from the beginning.
 pub(super) const FILLED: &str = "/api/v1/namespaces/filled/pods";
 /// The collection of the Pods that cases create.
@@ -42,7 +45,12 @@ pub(super) struct Side {
     /// The servers' memory in MiB and the number of CPUs that they used when idle, before the case that creates many
     /// Kubernetes clusters in one control plane.
     pub(super) before_clusters: (f64, f64),
+    pub(super) calm: Option<Calm>,
+    /// The host that the previous failover has lost.
+    pub(super) last_lost: Option<usize>,
     pub(super) plane: Plane,
+    /// The number of Pods that have been created to prepare a state.
+    pub(super) prepared_pods: usize,
     /// How long the start took.
     start: Duration,
     /// The CPUs that the empty servers use.
@@ -66,11 +74,18 @@ pub(super) async fn for_each<T, F>(count: usize, work: impl Fn(usize) -> F) -> R
 where
     F: Future<Output = Result<T>>,
 {
+    run_concurrently(count, AT_ONCE, work).await
+}
+
+async fn run_concurrently<T, F>(count: usize, at_once: usize, work: impl Fn(usize) -> F) -> Result<Vec<T>>
+where
+    F: Future<Output = Result<T>>,
+{
     let running = stream::iter(0..count).map(|number| {
         let done = work(number);
         async move { done.await.map(|result| (number, result)) }
     });
-    let mut done: Vec<(usize, T)> = running.buffer_unordered(AT_ONCE).try_collect().await?;
+    let mut done: Vec<(usize, T)> = running.buffer_unordered(at_once).try_collect().await?;
     done.sort_by_key(|(number, _)| *number);
     Ok(done.into_iter().map(|(_, result)| result).collect())
 }
@@ -88,7 +103,10 @@ impl Side {
             watchers: Vec::new(),
             leases: Vec::new(),
             before_clusters: (0.0, 0.0),
+            calm: None,
+            last_lost: None,
             plane,
+            prepared_pods: 0,
             start,
             idle: 0.0,
             idle_instructions: None,
@@ -153,16 +171,36 @@ impl Side {
         (self.sizes.pods / PODS_OF_A_GROUP).max(2)
     }
 
+    /// Creates the namespaces of [`FILLED`] and [`CREATED`].
+    pub(super) async fn create_namespaces(&self) -> Result<()> {
+        self.create_namespace("filled").await.context(self.name)?;
+        self.create_namespace("created").await.context(self.name)
+    }
+
+    /// Creates Pods in [`FILLED`], and their nodes, until the side has as many as its sizes say.
     pub(super) async fn fill(&mut self) -> Result<()> {
         let name = self.name;
         let nodes = self.filled_nodes();
         let groups = self.groups();
 
-        self.create_namespace("filled").await.context(name)?;
-        self.create_namespace("created").await.context(name)?;
         self.add_nodes(nodes).await.context(name)?;
         let pod = |number: usize| manifests::pod(number, &(number % groups).to_string(), number % nodes);
-        self.create_all(FILLED, self.sizes.pods, pod).await.context(name)
+        self.prepare_pods(FILLED, self.sizes.pods.saturating_sub(self.prepared_pods), pod).await.context(name)
+    }
+
+    /// Creates Pods that belong to a state, and whose creation is not measured.
+    pub(super) async fn prepare_pods(&mut self, path: &str, count: usize, pod: impl Fn(usize) -> Value) -> Result<()> {
+        let side = &*self;
+        let create = |number| {
+            let pod = pod(number);
+            async move { side.client(number).post(path, &pod).await?.expect(201).map(drop) }
+        };
+        // A replica under callgrind would not answer so many requests in time.
+        let at_once = if self.plane.counter.is_some() { AT_ONCE } else { FILLING_AT_ONCE };
+        run_concurrently(count, at_once, create).await?;
+
+        self.prepared_pods += count;
+        Ok(())
     }
 
     /// Creates a namespace, and waits until it accepts Pods, which need its default service account.

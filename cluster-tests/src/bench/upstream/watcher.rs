@@ -54,7 +54,7 @@ impl Watcher {
         selector: impl Fn(usize) -> Selector,
     ) -> Result<Vec<Self>> {
         // The list only provides a revision. Its namespace has no Pods, so it costs next to nothing.
-        let list = side.client(0).get(PODS).await?.expect(200)?;
+        let list = side.client(numbers.start).get(PODS).await?.expect(200)?;
         let revision = text(&list["metadata"]["resourceVersion"]);
 
         let open = |number| {
