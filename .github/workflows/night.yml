@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [advisories, gate, cargo, newcomer, upgrade, long, simulation, chaos, churn, fuzz, instructions, packages, arm64]
+        part: [advisories, gate, cargo, newcomer, upgrade, long, simulation, chaos, churn, fuzz, counts, packages, arm64]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -26,8 +26,8 @@ jobs:
         run: |
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends g++-aarch64-linux-gnu qemu-user
           rustup toolchain install && rustup target add aarch64-unknown-linux-gnu
-      - if: matrix.part == 'instructions'
-        run: sudo apt-get update && sudo apt-get install --yes valgrind
+      - if: matrix.part == 'counts'
+        run: sudo apt-get update && sudo apt-get install --yes valgrind "linux-tools-$(uname -r)"
       - uses: ./.github/actions/test
         with:
           arguments: --nightly ${{ matrix.part }}

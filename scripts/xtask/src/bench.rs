@@ -2,12 +2,12 @@
 //! and runs the benchmark.
 
 use std::env::var_os;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use quilt_build::target::Target;
 
 use crate::runner::check;
@@ -18,6 +18,8 @@ use crate::{compare, debian, nodes, rocksdb};
 pub(crate) enum Bench {
     /// Three replicas, compared with etcd, kube-apiserver, controller manager and scheduler.
     Upstream(Args),
+    /// The tables and the chart of the manual, from the results of `upstream`.
+    Report(Args),
     /// The store of three replicas, compared with three members of etcd.
     Store(Args),
     /// The Kubernetes API of three replicas, compared with three members of etcd.
@@ -42,6 +44,7 @@ impl Bench {
     const fn subcommand(&self) -> (&'static str, &Args) {
         match self {
             Self::Upstream(args) => ("upstream", args),
+            Self::Report(args) => ("report", args),
             Self::Store(args) => ("store", args),
             Self::Api(args) => ("api", args),
             Self::Quilt(args) => ("quilt", args),
@@ -77,26 +80,27 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
 
     let program = dir.join("examples/bench");
     let mut benchmark = Command::new(&program);
-    benchmark.env("QUILTD_BIN", dir.join("quiltd")).args([subcommand, "--built", &profile()]);
+    benchmark.env("QUILTD_BIN", dir.join("quiltd")).arg(subcommand);
+    if !matches!(bench, Bench::Report(_)) {
+        benchmark.args(["--built", &profile()]);
+    }
     if matches!(bench, Bench::Node(_) | Bench::Tunnel(_)) {
         benchmark.env(nodes::VARIABLE, nodes::ensure()?);
     }
 
     let has_flag = |flag: &str| arguments.iter().any(|argument| argument.to_string_lossy().starts_with(flag));
     if matches!(bench, Bench::Upstream(_))
-        && !["--upstream", "--against", "--alone", "--instructions", "--help"].into_iter().any(has_flag)
+        && !["--upstream", "--against", "--alone", "--counts", "--help"].into_iter().any(has_flag)
     {
         benchmark.arg("--upstream").arg(compare::install_upstream()?);
+        if !has_flag("--etcd") {
+            add_etcd(&mut benchmark, "with the old etcd of conda-forge");
+        }
     }
 
-    // Unless `--etcd` or `--against` says what to compare with, use any etcd that can be found.
+    // Unless `--etcd` or `--against` says what to compare with, use the newest etcd that can be had.
     if matches!(bench, Bench::Store(_) | Bench::Api(_)) && !has_flag("--etcd") && !has_flag("--against") {
-        match etcd() {
-            Ok(etcd) => {
-                benchmark.arg("--etcd").arg(etcd);
-            }
-            Err(error) => eprintln!("WARNING: measuring without etcd: {error:#}"),
-        }
+        add_etcd(&mut benchmark, "without etcd");
     }
 
     Err(benchmark.args(arguments).exec()).with_context(|| format!("cannot start {}", program.display()))
@@ -111,20 +115,37 @@ fn profile() -> String {
     format!("profile {PROFILE}{}", changed.collect::<String>())
 }
 
-/// Returns an etcd from the `PATH` or the cache, or else downloads Debian's.
-fn etcd() -> Result<PathBuf> {
-    let on_path = var_os("PATH").map(|path| std::env::split_paths(&path).map(|dir| dir.join("etcd")).collect());
-    let mut candidates: Vec<PathBuf> = on_path.unwrap_or_default();
-    candidates.push(debian::directory("etcd-server")?.join("usr/bin/etcd"));
-    if let Some(found) = candidates.into_iter().find(|path| runs(path)) {
-        return Ok(found);
-    }
+/// Passes the newest etcd to the benchmark. If there is none, it warns that the benchmark measures `otherwise`.
+fn add_etcd(benchmark: &mut Command, otherwise: &str) {
+    let path = var_os("PATH").unwrap_or_default();
+    let on_path = std::env::split_paths(&path).map(|dir| dir.join("etcd"));
+    let debian = [debian::NEXT_RELEASE, debian::RELEASE].into_iter().find_map(|release| {
+        fetch_etcd(release).inspect_err(|error| eprintln!("WARNING: no etcd from Debian {release}: {error:#}")).ok()
+    });
 
-    let fetched = debian::fetch("etcd-server")?.join("usr/bin/etcd");
-    if runs(&fetched) { Ok(fetched) } else { bail!("the etcd of Debian {} does not run here", debian::RELEASE) }
+    let newest = on_path.chain(debian).filter_map(|etcd| Some((read_version(&etcd)?, etcd))).max();
+    if let Some((_, etcd)) = newest {
+        benchmark.arg("--etcd").arg(etcd);
+    } else {
+        eprintln!("WARNING: measuring {otherwise}");
+    }
 }
 
-fn runs(etcd: &Path) -> bool {
-    etcd.is_file()
-        && Command::new(etcd).arg(OsStr::new("--version")).output().is_ok_and(|output| output.status.success())
+/// Returns the etcd of a release of Debian, which is downloaded unless it is in the cache.
+fn fetch_etcd(release: &str) -> Result<PathBuf> {
+    let etcd = debian::directory(release, "etcd-server")?.join("usr/bin/etcd");
+    if !etcd.is_file() {
+        debian::fetch(release, "etcd-server")?;
+    }
+
+    read_version(&etcd).context("it does not run here")?;
+    Ok(etcd)
+}
+
+/// Returns the numbers of the version, or `None` if the program does not run.
+fn read_version(etcd: &Path) -> Option<Vec<u32>> {
+    let output = Command::new(etcd).arg("--version").output().ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = text.lines().next()?.strip_prefix("etcd Version: ")?;
+    Some(version.split(['.', '-']).map_while(|number| number.parse().ok()).collect())
 }

@@ -11,19 +11,22 @@ use quilt_build::command::run;
 /// The oldest release of Debian whose packages are new enough for the tests and benchmarks.
 pub(crate) const RELEASE: &str = "trixie";
 
+/// The release after [`RELEASE`], for programs that should be as new as possible.
+pub(crate) const NEXT_RELEASE: &str = "forky";
+
 const DOWNLOAD: [&str; 3] = ["install", "--download-only", "--no-install-recommends"];
 
 /// Returns the directory of an unpacked package, which may not exist yet.
-pub(crate) fn directory(package: &str) -> Result<PathBuf> {
-    Ok(cache::dir()?.join(format!("{package}-{RELEASE}/root")))
+pub(crate) fn directory(release: &str, package: &str) -> Result<PathBuf> {
+    Ok(cache::dir()?.join(format!("{package}-{release}/root")))
 }
 
 /// Downloads and unpacks a package, and returns the directory.
-pub(crate) fn fetch(package: &str) -> Result<PathBuf> {
+pub(crate) fn fetch(release: &str, package: &str) -> Result<PathBuf> {
     let _lock = cache::lock(package)?;
-    let root = directory(package)?;
-    eprintln!("Downloading {package} from Debian {RELEASE}: about half a minute, only once");
-    unpack(RELEASE, &[], &["download", package], root.parent().context("a directory in the cache")?)?;
+    let root = directory(release, package)?;
+    eprintln!("Downloading {package} from Debian {release}: about half a minute, only once");
+    unpack(release, &[], &["download", package], root.parent().context("a directory in the cache")?)?;
     Ok(root)
 }
 

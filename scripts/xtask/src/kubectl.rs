@@ -38,7 +38,7 @@ pub(crate) fn ensure() -> Result<PathBuf> {
     let _lock = cache::lock("kubectl-search")?;
     let on_path = var_os("PATH").map(|path| std::env::split_paths(&path).map(|dir| dir.join("kubectl")).collect());
     let mut candidates: Vec<PathBuf> = on_path.unwrap_or_default();
-    candidates.push(debian::directory("kubectl")?.join("usr/bin/kubectl"));
+    candidates.push(debian::directory(debian::RELEASE, "kubectl")?.join("usr/bin/kubectl"));
     let pinned = cache::dir()?.join("kubectl-conda");
     candidates.push(pinned.join(PINNED.file));
     if let Some(found) =
@@ -58,7 +58,7 @@ pub(crate) fn ensure() -> Result<PathBuf> {
 
 /// Downloads Debian's kubectl, or else downloads [`PINNED`] into `pinned`.
 fn download(pinned: &Path) -> Result<PathBuf> {
-    match debian::fetch("kubectl") {
+    match debian::fetch(debian::RELEASE, "kubectl") {
         Ok(root) => Ok(root.join("usr/bin/kubectl")),
         Err(error) if cfg!(target_arch = "x86_64") => {
             PINNED.download(pinned).with_context(|| format!("{error:#}; conda-forge failed too"))

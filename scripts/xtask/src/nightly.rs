@@ -31,8 +31,8 @@ pub(crate) enum Part {
     Churn,
     /// The fuzzers, and the property tests with a new seed.
     Fuzz,
-    /// The CPU instructions that each measurement of the benchmark takes, compared with the recorded counts.
-    Instructions,
+    /// The CPU instructions, wake-ups, messages, syncs and bytes of the benchmark, compared with the recorded counts.
+    Counts,
     /// The packages, on hosts with systemd.
     Packages,
     /// The packages for arm64, in an emulated machine.
@@ -92,7 +92,7 @@ impl Part {
             }
             Self::Churn => run_task(&["bench", "churn"]),
             Self::Fuzz => run_task(&["fuzz"]),
-            Self::Instructions => run_task(&["bench", "upstream", "--instructions=cluster-tests/instructions.json"]),
+            Self::Counts => run_task(&["bench", "upstream", "--counts=cluster-tests/counts.json"]),
             Self::Packages => run_task(&["dist", "--test"]),
             Self::Arm64 => run_task(&["dist", "--arch=arm64", "--test"]),
         }
