@@ -1,7 +1,7 @@
 //! [`Cork`] batches the writes that an HTTP/2 connection makes in one poll, much as `TCP_CORK` does.
 //!
 //! h2 flushes after every DATA frame of more than 256 bytes. An event for 100 watches of one connection would take 100
-//! TLS records and system calls. The frames are collected only until the poll returns, so no frame waits for a future
+//! TLS records and system calls, and a list one for every 16 KiB. The frames are collected only until the poll returns, so no frame waits for a future
 //! one.
 
 use std::io::{self, IoSlice};
@@ -15,8 +15,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The most bytes that are held back. With the overhead of TLS records, they fit into the send buffer of rustls.
 const HELD_BYTES_MAX: usize = 60 << 10;
-/// A write of this size fills a TLS record, and is not copied unless other writes are held before it.
-const LARGE_WRITE_BYTES: usize = 16 << 10;
+/// A write of this size is a full frame, so more of its response probably follows.
+const FRAME_BYTES: usize = 16 << 10;
 
 /// A stream that holds back writes during [`Cork::drive`]. Clones are the same stream.
 pub(super) struct Cork<S>(Arc<Mutex<Shared<S>>>);
@@ -110,11 +110,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Cork<S> {
             ready!(shared.poll_release(context))?;
         }
 
-        if shared.held.is_empty() && (!shared.is_corked || bytes >= LARGE_WRITE_BYTES) {
+        // A write that is too large to share a system call with another of its size is not copied.
+        if shared.held.is_empty() && (!shared.is_corked || bytes > HELD_BYTES_MAX / 2) {
             return Pin::new(&mut shared.stream).poll_write_vectored(context, parts);
         }
 
-        shared.held.reserve(bytes);
+        let room = if bytes >= FRAME_BYTES { HELD_BYTES_MAX.saturating_sub(shared.held.len()) } else { bytes };
+        shared.held.reserve(room);
         for part in parts {
             shared.held.extend_from_slice(part);
         }
@@ -178,9 +180,10 @@ mod tests {
 
     #[test]
     fn frames_of_one_poll_are_written_together() {
-        let table: [(bool, &[usize], &[usize]); 4] = [
+        let table: [(bool, &[usize], &[usize]); 5] = [
             (true, &[2_000; 40], &[60_000, 20_000]),
-            (true, &[20_000, 10, 20_000], &[20_000, 20_010]),
+            (true, &[16_393; 4], &[49_179, 16_393]),
+            (true, &[40_000, 10, 40_000], &[40_000, 40_010]),
             (true, &[10, 70_000], &[10, 70_000]),
             (false, &[10, 10], &[10, 10]),
         ];
