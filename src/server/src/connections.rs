@@ -316,7 +316,11 @@ impl Connection {
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        self.activity.lock().requests > 0
+        self.count_requests() > 0
+    }
+
+    pub(crate) fn count_requests(&self) -> usize {
+        self.activity.lock().requests
     }
 
     /// Completes when the connection has to be closed.

@@ -3,21 +3,23 @@
 //! tokio runs the most recently woken task first. So a connection would be polled after each of its streams that has
 //! data, and would send each response with its own system call and TLS record. Instead, the connection yields until the
 //! tasks that were ready before it have run, and then sends what all of them wrote.
+//!
+//! A connection with a single request has nothing to collect, and does not yield.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
-pub(crate) struct Multiplexed<F> {
+pub(crate) struct Multiplexed<F, S> {
     connection: Pin<Box<F>>,
-    /// Whether the connection has let other tasks run since it was woken. Always true for HTTP/1, which has one request
-    /// at a time.
-    yielded: bool,
-    http2: bool,
+    /// Whether the connection has let other tasks run since it was woken.
+    has_yielded: bool,
+    /// Returns whether the connection has several requests in progress.
+    has_several_streams: S,
 }
 
-impl<F> Multiplexed<F> {
-    pub(crate) fn new(connection: F, http2: bool) -> Self {
-        Self { connection: Box::pin(connection), yielded: !http2, http2 }
+impl<F, S> Multiplexed<F, S> {
+    pub(crate) fn new(connection: F, has_several_streams: S) -> Self {
+        Self { connection: Box::pin(connection), has_yielded: false, has_several_streams }
     }
 
     pub(crate) fn connection(&mut self) -> Pin<&mut F> {
@@ -25,18 +27,19 @@ impl<F> Multiplexed<F> {
     }
 }
 
-impl<F: Future> Future for Multiplexed<F> {
+impl<F: Future, S: Fn() -> bool + Unpin> Future for Multiplexed<F, S> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        if !self.yielded {
-            self.yielded = true;
-            // A task that wakes itself is queued after all others.
-            context.waker().wake_by_ref();
-            return Poll::Pending;
+        if !self.has_yielded && (self.has_several_streams)() {
+            self.has_yielded = true;
+            // A task that wakes itself is queued last too, but tokio then wakes a second thread to look for work.
+            if pin!(tokio::task::yield_now()).poll(context).is_pending() {
+                return Poll::Pending;
+            }
         }
 
-        self.yielded = !self.http2;
+        self.has_yielded = false;
         self.connection.as_mut().poll(context)
     }
 }
@@ -65,7 +68,7 @@ mod tests {
     }
 
     /// Counts how often a connection is polled when all of its streams write at the same time.
-    fn polls(http2: bool) -> u32 {
+    fn polls(has_several_streams: bool) -> u32 {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().expect("a runtime");
         let shared = Arc::new(Shared::default());
 
@@ -89,7 +92,7 @@ mod tests {
             }
             if polled.written.load(Ordering::Relaxed) == STREAMS { Poll::Ready(()) } else { Poll::Pending }
         });
-        let connection = runtime.spawn(Multiplexed::new(connection, http2));
+        let connection = runtime.spawn(Multiplexed::new(connection, move || has_several_streams));
 
         let started = Arc::clone(&shared);
         runtime.spawn(async move {

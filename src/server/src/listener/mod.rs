@@ -319,7 +319,7 @@ where
     });
 
     let served = builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service).into_owned();
-    let mut served = Multiplexed::new(served, http2);
+    let mut served = Multiplexed::new(served, || http2 && connection.count_requests() > 1);
     let reason = tokio::select! {
         result = stream.drive(&mut served) => {
             if let Err(error) = result {
