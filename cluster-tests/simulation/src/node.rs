@@ -108,6 +108,7 @@ impl Node {
                 timing: plan.timing,
                 disk_stalled: plan.disk_stalled,
                 history_window: Duration::from_secs(75),
+                is_routine: |key| key.bytes().iter().map(|byte| u32::from(*byte)).sum::<u32>() % 2 == 0,
                 ..Options::new(ReplicaId(node.id), "simulated")
             };
             let net = Arc::clone(&sim.net);

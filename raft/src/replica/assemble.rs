@@ -98,6 +98,7 @@ pub(super) async fn assemble(
         disk: Arc::clone(&disk),
         snapshots: Arc::clone(&snapshots),
         outgoing: Arc::clone(&outgoing),
+        is_routine: options.is_routine,
     };
     let log_store = LogStore::new(Arc::clone(&log), Arc::clone(&disk));
     let raft: Raft = Raft::new(id, Arc::new(config), network, log_store, state_machine).await.map_err(storage_error)?;

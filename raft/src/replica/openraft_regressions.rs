@@ -350,6 +350,7 @@ fn machine() -> (StateMachine, LogStore, Network) {
         disk: Arc::default(),
         snapshots: Arc::clone(&snapshots),
         outgoing: Arc::default(),
+        is_routine: |_| false,
     };
     (StateMachine::new(machine, snapshots, listeners), LogStore::new(log, Arc::default()), network)
 }

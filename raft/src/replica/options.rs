@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quilt_proto::ReplicaId;
+use quilt_proto::{Key, ReplicaId};
 use quilt_state::feature;
 
 use crate::base::settings::Timing;
@@ -52,6 +52,9 @@ pub struct Options {
     pub level_hold: LevelHold,
     /// Whether the replica is still loading its indexes. The loading has to begin before the replica is opened.
     pub loading: Loading,
+    /// Whether a key is *routine*: it is written often, and no decision of a follower rests on its newest value. A
+    /// follower that neither watches nor writes such a key applies its change up to one heartbeat later.
+    pub is_routine: fn(&Key) -> bool,
 }
 
 impl Options {
@@ -74,6 +77,7 @@ impl Options {
             feature_level: feature::SUPPORTED,
             level_hold: LevelHold::default(),
             loading: Loading::default(),
+            is_routine: |_| false,
         }
     }
 }

@@ -344,6 +344,8 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         health: Arc::clone(&inner.health),
         guard,
         applied: Arc::clone(&inner.applied),
+        hub: Arc::clone(&inner.hub),
+        is_routine: inner.options.is_routine,
         clock: Arc::clone(&inner.clock),
         lease: Arc::clone(&inner.lease),
         disk: Arc::clone(&inner.disk),

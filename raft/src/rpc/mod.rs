@@ -1,6 +1,6 @@
 //! The calls between replicas, on the connections of [`crate::transport`].
 //!
-//! - Calling: [`network`] sends openraft's messages, and [`credit`] matches the answers to appends with their requests.
+//! - Calling: [`network`] sends openraft's messages, and [`commit_index`] omits those that nobody waits for.
 //!   [`ping`] asks the peers for reports on their state.
 //! - Answering: `accept` (in the simulation `accept_modelled`) takes connections, and [`admission`] checks the peer.
 //!   [`control_server`] answers votes, heartbeats and pings; [`server`] answers the gRPC calls for the log, forwarded
@@ -14,8 +14,8 @@ mod accept;
 #[cfg(simulated)]
 mod accept_modelled;
 mod admission;
+mod commit_index;
 mod control_server;
-mod credit;
 mod network;
 mod ping;
 mod server;

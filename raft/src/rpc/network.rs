@@ -3,7 +3,6 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -18,8 +17,9 @@ use openraft::raft::{
 };
 use openraft::type_config::TypeConfigExt;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use quilt_proto::Key;
 
-use super::credit::Credit;
+use super::commit_index::Notices;
 use crate::apply::retention::OutgoingSnapshots;
 use crate::apply::state_machine::SnapshotData;
 use crate::base::host;
@@ -46,6 +46,7 @@ pub(crate) struct Network {
     pub(crate) disk: Arc<Disk>,
     pub(crate) snapshots: Arc<dyn SnapshotHome>,
     pub(crate) outgoing: Arc<OutgoingSnapshots>,
+    pub(crate) is_routine: fn(&Key) -> bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,19 +68,25 @@ pub(crate) struct Client {
     disk: Arc<Disk>,
     snapshots: Arc<dyn SnapshotHome>,
     outgoing: Arc<OutgoingSnapshots>,
+    is_routine: fn(&Key) -> bool,
 }
 
 impl Network {
     fn client(&self, target: u64, node: &Node, role: ClientRole) -> Client {
-        let peers = Arc::clone(&self.peers);
-        let applied = Arc::clone(&self.applied);
-        let disk = Arc::clone(&self.disk);
-        let snapshots = Arc::clone(&self.snapshots);
-        let outgoing = Arc::clone(&self.outgoing);
-        let address = node.addr.clone();
-        let clock = Arc::clone(&self.clock);
-        let lease = Arc::clone(&self.lease);
-        Client { id: self.id, target, address, role, peers, applied, clock, lease, disk, snapshots, outgoing }
+        Client {
+            id: self.id,
+            target,
+            address: node.addr.clone(),
+            role,
+            peers: Arc::clone(&self.peers),
+            applied: Arc::clone(&self.applied),
+            clock: Arc::clone(&self.clock),
+            lease: Arc::clone(&self.lease),
+            disk: Arc::clone(&self.disk),
+            snapshots: Arc::clone(&self.snapshots),
+            outgoing: Arc::clone(&self.outgoing),
+            is_routine: self.is_routine,
+        }
     }
 }
 
@@ -233,19 +240,16 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 input.poll_next_unpin(cx)
             });
 
-            let term = Arc::new(AtomicU64::new(0));
-            let leads = Arc::clone(&term);
-            let credit = Arc::new(Credit::default());
-            let requests = credit.requests(first, input).then(move |request| {
-                leads.store(request.vote.leader_id.term, Ordering::Relaxed);
-                async move {
-                    // A request without entries only carries a new commit index. Yield before sending it, so that the
-                    // newly committed writes of this replica's own clients finish first.
-                    if request.entries.is_empty() {
-                        host::yield_now().await;
-                    }
-                    convert::append_out(&request)
+            let notices = Notices::new(self.is_routine);
+            let follower = Arc::clone(&connection);
+            let requests = Arc::clone(&notices).select_requests(first, input, move || follower.session());
+            let requests = requests.then(|request| async move {
+                // A request without entries only carries a new commit index. Yield before sending it, so that the newly
+                // committed writes of this replica's own clients finish first.
+                if request.entries.is_empty() {
+                    host::yield_now().await;
                 }
+                AppendRequest { may_omit_replies: true, ..convert::append_out(&request) }
             });
 
             // The stream needs no deadline: it fails with its connection, and a connection is closed when no data
@@ -256,8 +260,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
             let results = replies.map(move |reply: Result<AppendReply, tonic::Status>| {
                 let reply = reply.map_err(|status| this.status(&status))?;
                 connection.note_received();
-                let result = convert::append_reply_in(reply).ok_or_else(unexpected)?;
-                let term = term.load(Ordering::Relaxed);
+                let result = notices.read_reply(reply).ok_or_else(unexpected)?;
+                let term = vote.leader_id.term;
                 match &result {
                     Ok(Some(matched)) => connection.note_acknowledged(term, matched.index),
                     // The peer lacks an entry that it has acknowledged, which openraft considers impossible. Report an
@@ -270,7 +274,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 Ok(result)
             });
 
-            Ok(credit.answers(results).boxed())
+            Ok(results.boxed())
         })
     }
 
@@ -376,6 +380,7 @@ mod tests {
             disk: Arc::default(),
             snapshots,
             outgoing: Arc::default(),
+            is_routine: |_| false,
         };
 
         let mut client = network.new_client(2, &Node::new("")).await;

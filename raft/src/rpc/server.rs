@@ -10,13 +10,14 @@ use futures::StreamExt;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::RwLock;
 use prost::Message as _;
-use quilt_proto::command;
 use quilt_proto::state::RegisterSession;
+use quilt_proto::{Key, command};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::Admission;
+use super::commit_index::Awaited;
 use crate::apply::outcome_waiters::OutcomeWaiters;
 use crate::apply::state_machine::Raft;
 use crate::base::error::OverBudget;
@@ -40,6 +41,7 @@ use crate::request::proposer::{Proposer, Shed};
 use crate::request::service::{Served, Services};
 use crate::state::applied::Applied;
 use crate::state::clock::Clock;
+use crate::state::hub::Hub;
 use crate::transport::connection::introduction;
 use crate::transport::wire::PeerId;
 use crate::transport::{Peers, convert};
@@ -60,6 +62,8 @@ pub(crate) struct Service {
     pub(crate) health: Arc<Health>,
     pub(crate) guard: Arc<LogGuard>,
     pub(crate) applied: Arc<Applied>,
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) is_routine: fn(&Key) -> bool,
     pub(crate) clock: Arc<Clock>,
     pub(crate) lease: Arc<Lease>,
     pub(crate) disk: Arc<Disk>,
@@ -189,6 +193,8 @@ impl Data for Service {
         let lease = Arc::clone(&self.lease);
         let link = peers.link(from);
         let guard = Arc::clone(&self.guard);
+        let awaited = Awaited::new(Arc::clone(&self.hub), self.is_routine);
+        let noted = Arc::clone(&awaited);
 
         // A broken stream or an invalid message ends the requests; the leader opens a new stream.
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), move |message| {
@@ -198,14 +204,18 @@ impl Data for Service {
             link.note_message(message.encoded_len(), now);
             lease.appended(convert::vote_in(message.vote), now);
 
+            let may_omit_replies = message.may_omit_replies;
             let request = convert::append_in(message);
             let request = request.inspect_err(|error| tracing::error!(%error, from, "invalid append request")).ok()?;
+            noted.note_request(&request, may_omit_replies);
             guard.admits(&request).then_some(request)
         });
 
-        let replies = self.raft.stream_append(requests).map(|result| match result {
-            Ok(result) => Ok(convert::append_reply_out(&result)),
-            Err(error) => Err(stopped(error)),
+        let mut acknowledged = None;
+        let results = self.raft.stream_append(requests);
+        let replies = tokio_stream::StreamExt::filter_map(results, move |result| match result {
+            Ok(result) => awaited.build_reply(&result, &mut acknowledged).map(Ok),
+            Err(error) => Some(Err(stopped(error))),
         });
         Ok(Response::new(replies.boxed()))
     }
@@ -232,6 +242,12 @@ impl Data for Service {
         if request.advance_time {
             // A failure is ignored here too: the sender repeats its request for a new time stamp in the log.
             let _ = self.proposer.advance_time();
+        }
+
+        if !request.txns.is_empty()
+            && let Ok(follower) = self.peers.get(from)
+        {
+            follower.note_session(request.session);
         }
 
         log_forwarded_writes(&request.trace_ids, from);

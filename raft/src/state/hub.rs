@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quilt_proto::{Event, KeyPrefix, Revision};
+use quilt_proto::{Event, Key, KeyPrefix, Revision};
 use tokio::sync::Notify;
 
 use crate::base::error::WatchError;
@@ -322,6 +322,14 @@ impl Hub {
     /// Number of distinct filters that are watched.
     pub(crate) fn filters(&self) -> usize {
         self.ring.lock().slots.len()
+    }
+
+    /// Whether `key`, its namespace or its resource is watched. A watch of the whole cluster does not count: it keeps
+    /// an index, and no client waits for it.
+    pub(crate) fn is_watched(&self, key: &Key) -> bool {
+        let key = key.bytes();
+        let ring = self.ring.lock();
+        prefix_ends(key).skip(1).any(|end| ring.slots.contains_key(&key[..end]))
     }
 
     /// Size of the events in the ring.

@@ -5,7 +5,7 @@
 //! writes. An *epoch* of the control plane begins with each restore from a backup.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -104,6 +104,8 @@ pub(crate) struct Connection {
     acknowledged: Mutex<(u64, u64)>,
     /// Whether the peer has lost acknowledged entries, and is not repaired yet.
     has_lost_log: AtomicBool,
+    /// The session in which the peer has last forwarded writes to this replica; 0 if it has forwarded none.
+    session: AtomicU64,
 }
 
 /// A peer's report about itself, from its answer to a ping.
@@ -191,6 +193,7 @@ impl Connection {
             promise: Mutex::default(),
             acknowledged: Mutex::default(),
             has_lost_log: AtomicBool::new(false),
+            session: AtomicU64::new(0),
             link,
             address,
         })
@@ -247,6 +250,14 @@ impl Connection {
 
     pub(crate) fn note_received(&self) {
         *self.last_received.lock() = Some(TypeConfig::now());
+    }
+
+    pub(crate) fn note_session(&self, session: u64) {
+        self.session.store(session, Ordering::Relaxed);
+    }
+
+    pub(crate) fn session(&self) -> u64 {
+        self.session.load(Ordering::Relaxed)
     }
 
     pub(crate) fn note_report(&self, reply: &PingReply) {

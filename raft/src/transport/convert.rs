@@ -64,6 +64,7 @@ pub(crate) fn append_out(request: &AppendEntriesRequest<TypeConfig>) -> peer::Ap
         entries: request.entries.iter().map(entry).collect(),
         leader_commit: request.leader_commit.as_ref().map(id_out),
         cluster_time_ms: 0,
+        may_omit_replies: false,
     }
 }
 
@@ -86,7 +87,7 @@ pub(crate) fn append_reply_out(result: &AppendResult<TypeConfig>) -> peer::Appen
         Err(AppendError::Conflict { log_id: id, .. }) => Reply::Conflict(id_out(id)),
         Err(AppendError::HigherVote(vote)) => Reply::HigherVote(vote_out(vote)),
     };
-    peer::AppendReply { result: Some(reply), lease_ms: 0 }
+    peer::AppendReply { result: Some(reply), lease_ms: 0, awaited_index: None }
 }
 
 /// Returns `None` for a reply that this release does not know.

@@ -74,12 +74,15 @@ pub const MUTANTS: &[Mutant] = &[
     // with openraft #1802.
     mutant(
         "commit on less than a quorum",
-        "rpc/credit.rs",
-        "return Poll::Ready(Some(answer))",
-        "return Poll::Ready(Some(match (answer, state.sent.back()) {
-             (Ok(Ok(_)), Some(last)) => Ok(Ok(*last)),
-             (answer, _) => answer,
-         }))",
+        "rpc/commit_index.rs",
+        "convert::append_reply_in(reply)",
+        "match convert::append_reply_in(reply) {
+             Some(Ok(Some(matched))) => {
+                 let sent = self.awaited_index.load(Ordering::Relaxed).max(matched.index);
+                 Some(Ok(Some(crate::base::types::log_id(matched.leader_id.term, sent))))
+             }
+             other => other,
+         }",
     ),
     // A replica starts although its state machine has applied entries that neither its log nor a snapshot covers.
     mutant("state ahead of its log without a snapshot", "repair/rebuild.rs", "covered >= needed", "true"),

@@ -66,7 +66,7 @@ type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 type AppendStream =
     (BoxStream<'static, AppendEntriesRequest<TypeConfig>>, mpsc::UnboundedSender<Rpc<AppendResult<TypeConfig>>>);
 
-/// A learner whose append streams go to the test. As with HTTP/2, a task other than openraft's takes the requests.
+/// A peer that grants every vote, and whose append streams go to the test. As with HTTP/2, a task other than openraft's takes the requests.
 #[derive(Clone)]
 struct Detached(mpsc::UnboundedSender<AppendStream>);
 
@@ -102,8 +102,8 @@ impl RaftNetworkV2<TypeConfig> for Detached {
         unreachable!("appends go in streams")
     }
 
-    async fn vote(&mut self, _rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
-        unreachable!("a learner does not vote")
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
+        Ok(VoteResponse::new(rpc.vote, None, true))
     }
 
     async fn full_snapshot(
@@ -160,6 +160,40 @@ async fn a_failed_stream_reads_no_purged_entries() {
     let late = requests.next().await;
     write().await.expect("the leader goes on");
     assert!(late.is_none(), "the failed stream has not ended");
+    drop(requests);
+    raft.shutdown().await.expect("stops");
+}
+
+/// An answer shows that the peer followed when its own request was sent. A later request that only carries a commit
+/// index ends at the same entry. If the answer were credited to that request, a leader that was replaced meanwhile
+/// would serve stale reads.
+#[tokio::test]
+async fn an_answer_is_not_credited_to_a_later_request() {
+    let (machine, log, _) = machine();
+    let (network, mut streams) = mpsc::unbounded_channel();
+    let config = Arc::new(settings::config("regressions", Timing::relaxed()).expect("valid"));
+    let raft = Raft::new(1, config, Detached(network), log, machine).await.expect("opens");
+    let wait = raft.wait(Some(DEADLINE));
+
+    raft.initialize(BTreeMap::from([(1, Node::new("")), (2, Node::new(""))])).await.expect("initialized");
+    let (mut requests, answers) = TypeConfig::timeout(DEADLINE, catch_up(&mut streams)).await.expect("in time");
+    wait.metrics(|now| now.last_applied == Some(log_id(1, 1)), "it leads").await.expect("elected");
+
+    for index in [2, 3] {
+        raft.write(crate::base::codec::encode_entry(&quilt_proto::Entry::default())).await.expect("accepted");
+        let mut entries = requests.by_ref().flat_map(|request| futures::stream::iter(request.entries));
+        assert_eq!(entries.next().await.map(|entry| entry.log_id.index), Some(index));
+    }
+    let sent_before = TypeConfig::now();
+
+    answers.send(Ok(Ok(Some(log_id(1, 2))))).expect("openraft waits for it");
+    let notice = requests.next().await.expect("the stream is open");
+    assert_eq!((notice.prev_log_id, notice.leader_commit), (Some(log_id(1, 3)), Some(log_id(1, 2))));
+
+    answers.send(Ok(Ok(Some(log_id(1, 3))))).expect("openraft waits for it");
+    let answered = wait.metrics(|now| now.last_applied == Some(log_id(1, 3)), "the commit").await.expect("committed");
+    assert!(answered.last_quorum_acked.is_some_and(|at| *at <= sent_before));
+
     drop(requests);
     raft.shutdown().await.expect("stops");
 }

@@ -18,6 +18,7 @@ use quilt_host::{identity, machine};
 use quilt_kube_api::audit::Audit;
 use quilt_kube_api::write::admission::reviewer_of_controller;
 use quilt_kube_api::{Api, ApiOptions, Server};
+use quilt_proto::Key;
 use quilt_raft::{ClusterMemory, Leadership, LevelHold, Parts, Replica, TransportOptions};
 use quilt_scheduler::Scheduler;
 use quilt_storage::{Home, Identity, LogEngine};
@@ -36,7 +37,7 @@ use crate::console::origins::KnownOrigins;
 use crate::console::{Console, Port};
 use crate::databases::DatabaseMonitor;
 use crate::floating::{FloatingAddress, Serving};
-use crate::kv::{Credentials, Kv};
+use crate::kv::{self, Credentials, Kv};
 use crate::listener::{self, Proxies, Services};
 use crate::operator::{self, PublicNames, Workers};
 
@@ -198,6 +199,7 @@ async fn open_replica(
         log_keep_bytes: options.log_keep_bytes,
         history_window: options.history_window,
         peers: options.members.iter().cloned().collect(),
+        is_routine,
         ..quilt_raft::Options::new(options.id, identity.control_plane.clone())
     };
     let replica = tokio::select! {
@@ -237,6 +239,13 @@ fn api_options(options: &Options, renewal: &Renewal, parsers: &Handle, audit: Op
         external: options.external.clone(),
         ..ApiOptions::new(env!("CARGO_PKG_VERSION"), renewal.root_key.clone())
     }
+}
+
+/// Whether a key is a Lease, an Event or a key of the key-value API. Leases and Events are most of the writes in a calm
+/// cluster, and neither authorization nor admission reads them.
+fn is_routine(key: &Key) -> bool {
+    let parts = key.parts();
+    matches!((parts.group, parts.resource), ("coordination.k8s.io", "leases") | ("", "events") | (kv::GROUP, _))
 }
 
 /// Starts the controllers and the scheduler, which work while this replica leads. The controllers publish the control

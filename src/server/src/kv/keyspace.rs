@@ -6,7 +6,7 @@ use tonic::Status;
 
 /// The cluster ID of all keys. No real cluster can have it: their IDs are UUIDs or `default`.
 const CLUSTER: &str = "kv.internal.quilt.sh";
-const GROUP: &str = "kv.quilt.sh";
+pub(crate) const GROUP: &str = "kv.quilt.sh";
 const RESOURCE: &str = "keys";
 
 pub(super) fn key(name: &str) -> Result<Key, Status> {

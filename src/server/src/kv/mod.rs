@@ -33,6 +33,7 @@ use quilt_raft::Replica;
 use tower::Service as _;
 
 pub(crate) use credentials::Credentials;
+pub(crate) use keyspace::GROUP;
 use service::Service;
 use wire::kv_server::KvServer;
 
