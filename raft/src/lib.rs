@@ -52,6 +52,7 @@ pub use base::error::{
     AdminError, AskError, OpenError, OverBudget, ProposeError, ReadError, SilentVoter, StopReason, UnsafeChange,
     WatchError,
 };
+pub use base::host::until_next_check;
 pub use base::leader_id::LeaderId;
 pub use base::settings::Timing;
 pub use base::stopwatch::{Stage, StageGuard, Stopwatch};

@@ -15,6 +15,7 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use quilt_proto::{ReplicaId, Txn, compare, op};
 
+use crate::base::host::until_next_check;
 use crate::base::types::TypeConfig;
 use crate::disk::snapshot::SnapshotHome;
 
@@ -230,7 +231,7 @@ impl Space {
             }
 
             self.begin_interval();
-            TypeConfig::sleep(INTERVAL).await;
+            TypeConfig::sleep(until_next_check(INTERVAL)).await;
         }
     }
 }

@@ -14,6 +14,7 @@ use super::disk_policy::{RecentSyncs, Slowness, Voter};
 use crate::apply::state_machine::Raft;
 use crate::base::duration::millis;
 use crate::base::error::StopReason;
+use crate::base::host::until_next_check;
 use crate::base::types::{Metrics, TypeConfig};
 use crate::disk::pace::SLOT;
 use crate::disk::space::Measurement;
@@ -81,7 +82,7 @@ impl DiskWatch {
             self.hold_back(campaigns_last, &mut reluctance);
             self.note_other_disks();
 
-            TypeConfig::sleep(SLOT).await;
+            TypeConfig::sleep(until_next_check(SLOT)).await;
         }
     }
 

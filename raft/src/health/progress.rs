@@ -15,6 +15,7 @@ use openraft::type_config::TypeConfigExt;
 
 use crate::apply::requests::Requests;
 use crate::apply::state_machine::Raft;
+use crate::base::host::until_next_check;
 use crate::base::types::{Metrics, TypeConfig};
 use crate::leader::membership::{Membership, Obstacle};
 use crate::request::contact::{Health, STEP, STEPS};
@@ -128,7 +129,7 @@ impl ProgressWatch {
         // The number of steps since this leader has stepped down, if it has.
         let mut stepped_down = None;
         loop {
-            TypeConfig::sleep(STEP).await;
+            TypeConfig::sleep(until_next_check(STEP)).await;
             let metrics = self.raft.metrics().borrow_watched().clone();
 
             if term != metrics.current_term {

@@ -22,7 +22,7 @@ use quilt_state::limits::{COMPACT_ROWS_MAX, EXPIRE_KEYS_MAX, FORGET_CLUSTERS_MAX
 use quilt_state::{Family, Feature, Horizon, Step, Store, StoreError, SweepCursors, row};
 
 use crate::base::duration::millis;
-use crate::base::host::watch;
+use crate::base::host::{until_next_check, watch};
 use crate::base::leader_id::LeaderId;
 use crate::base::types::TypeConfig;
 use crate::disk::space::Space;
@@ -101,7 +101,7 @@ impl Housekeeping {
                 tracing::error!(%error, "cannot read the state for housekeeping");
             }
             self.forget_clusters(&marks.take_due(&self.applied.horizon(), now_ms)).await;
-            TypeConfig::sleep(TICK).await;
+            TypeConfig::sleep(until_next_check(TICK)).await;
         }
     }
 

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use super::Inner;
 use crate::base::error::{ReadError, StopReason};
-use crate::base::host::{Handle, watch};
+use crate::base::host::{Handle, until_next_check, watch};
 use crate::base::types::TypeConfig;
 use crate::disk::snapshot::SnapshotHome;
 use crate::election::leadership::{self, Leadership};
@@ -276,7 +276,7 @@ async fn wait_for_damage(snapshots: &dyn SnapshotHome, log: &dyn LogEngine, stop
         if stopper.reason().is_some() {
             return None;
         }
-        TypeConfig::sleep(DAMAGE_CHECK).await;
+        TypeConfig::sleep(until_next_check(DAMAGE_CHECK)).await;
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use quilt_kube_api::control_plane::PemPair;
+use quilt_raft::until_next_check;
 use reqwest::Url;
 use tokio_rustls::TlsAcceptor;
 
@@ -78,7 +79,7 @@ impl UiPort {
     pub async fn follow_certificate(self) {
         let mut seen = None;
         loop {
-            tokio::time::sleep(READ_INTERVAL).await;
+            tokio::time::sleep(until_next_check(READ_INTERVAL)).await;
             let pair = read(&self.paths);
             let texts = pair.as_ref().ok().map(|pair| (pair.certificate.clone(), pair.key.clone()));
             if seen.as_ref() != Some(&texts) {

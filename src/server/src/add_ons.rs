@@ -150,7 +150,7 @@ async fn follow_directory(api: &Arc<Api>, own: &OwnStates, directory: PathBuf) {
             Err(error) => own.set(DIRECTORY, vec![describe_error(&directory.to_string_lossy(), &error)]),
         }
 
-        tokio::time::sleep(SCAN_INTERVAL).await;
+        tokio::time::sleep(quilt_raft::until_next_check(SCAN_INTERVAL)).await;
     }
 }
 

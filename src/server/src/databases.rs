@@ -12,6 +12,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
+use quilt_raft::until_next_check;
 use quilt_storage::{DatabaseStatistics, RocksLog, RocksStore, WriteStall};
 
 /// The time between samples. A sample that shows a stall counts as one second of stalling.
@@ -97,7 +98,7 @@ impl DatabaseMonitor {
     pub(crate) async fn run(self: Arc<Self>, log: Arc<RocksLog>, state: RocksStore) {
         let take_sample = move || self.take_sample(&log, &state);
         while tokio::task::spawn_blocking(take_sample.clone()).await.is_ok() {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(until_next_check(INTERVAL)).await;
         }
     }
 

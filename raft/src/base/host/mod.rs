@@ -11,9 +11,13 @@ mod real;
 mod threads;
 
 #[cfg(simulated)]
+pub use modelled::until_next_check;
+#[cfg(simulated)]
 pub(crate) use modelled::{
     Handle, JoinHandle, Runtime, Threads, blocking, random_u64, waited_for_cpu, wall_ms, watch, yield_now,
 };
+#[cfg(not(simulated))]
+pub use real::until_next_check;
 #[cfg(not(simulated))]
 pub(crate) use real::{Handle, JoinHandle, Runtime, blocking, random_u64, waited_for_cpu, wall_ms, watch, yield_now};
 #[cfg(not(simulated))]

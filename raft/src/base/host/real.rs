@@ -16,6 +16,19 @@ pub(crate) fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis)
 }
 
+/// How long a loop that checks something once in each `interval` should sleep: until a multiple of the interval on the
+/// wall clock, and for at least half an interval. The loops of a thread then wake it together, instead of one by one.
+#[must_use]
+pub fn until_next_check(interval: Duration) -> Duration {
+    find_next_check(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), interval)
+}
+
+fn find_next_check(now: Duration, interval: Duration) -> Duration {
+    let elapsed = now.as_nanos().checked_rem(interval.as_nanos()).unwrap_or(0);
+    let left = interval.saturating_sub(Duration::from_nanos(u64::try_from(elapsed).unwrap_or(0)));
+    if left < interval / 2 { left + interval } else { left }
+}
+
 /// A random number: the first half of a version 4 UUID, in which 60 of the 64 bits are random.
 pub(crate) fn random_u64() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().0
@@ -37,4 +50,19 @@ pub(crate) fn waited_for_cpu() -> Duration {
     let counts = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let waited = counts.split_ascii_whitespace().nth(1).and_then(|waited| waited.parse().ok());
     Duration::from_nanos(waited.unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checks_meet_at_multiples_of_their_interval() {
+        let ms = Duration::from_millis;
+        let cases = [(7_000, 1_000, 1_000), (7_003, 1_000, 997), (7_999, 1_000, 1_001), (7_003, 250, 247), (7, 0, 0)];
+
+        for (now, interval, left) in cases {
+            assert_eq!(find_next_check(ms(now), ms(interval)), ms(left), "at {now} ms");
+        }
+    }
 }

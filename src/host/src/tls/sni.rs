@@ -12,6 +12,7 @@ use anyhow::Context;
 use parking_lot::RwLock;
 use quilt_api_types::status::Certificate;
 use quilt_kube_api::control_plane::PemPair;
+use quilt_raft::until_next_check;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
@@ -215,7 +216,7 @@ impl SniCertificates {
         }
 
         loop {
-            tokio::time::sleep(READ_INTERVAL).await;
+            tokio::time::sleep(until_next_check(READ_INTERVAL)).await;
             let all = Arc::clone(&self);
             let _stopping = tokio::task::spawn_blocking(move || all.reload(validity::now())).await;
         }

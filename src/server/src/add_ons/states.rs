@@ -11,7 +11,7 @@ use quilt_api_types::add_ons::{AddOnState, AddOnStates, Outcome, ReplicaAddOns};
 use quilt_host::output::{counted, printable};
 use quilt_kube_api::control_plane::{Roster, RosterError};
 use quilt_proto::ClusterId;
-use quilt_raft::{Feature, Replica};
+use quilt_raft::{Feature, Replica, until_next_check};
 use quilt_values::event::{EventType, ObjectReference, PendingEvent, Recorder};
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -139,7 +139,7 @@ pub(super) async fn keep_publishing(replica: &Replica, own: &OwnStates) {
     let started = Instant::now();
     let mut recorder = Recorder::new(ClusterId::built_in().as_str());
     loop {
-        tokio::time::sleep(PUBLISH_INTERVAL).await;
+        tokio::time::sleep(until_next_check(PUBLISH_INTERVAL)).await;
         if !own.is_settled() || !replica.has_contact() {
             continue;
         }

@@ -12,7 +12,7 @@ use quilt_api::ClaimSurvey;
 use quilt_api_types::status::{ClaimAtRisk, ClaimBackups};
 use quilt_host::output::{counted, printable};
 use quilt_objects::views::table::duration_text;
-use quilt_raft::Replica;
+use quilt_raft::{Replica, until_next_check};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The time that one round may spend on a cluster, which limits the survey of that cluster to about a hundredth of a
@@ -54,7 +54,7 @@ impl ClaimAlarm {
                 survey = continued;
                 last_round_at = read_clock();
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(until_next_check(INTERVAL)).await;
         }
     }
 }

@@ -20,7 +20,7 @@ use quilt_api_types::backups::{BackupList, BackupStatus, Prune, StoredBackup};
 use quilt_host::backup_files::catalog;
 use quilt_kube_api::control_plane::{KeyMatch, Roster, RosterError};
 use quilt_kube_api::{Api, RootKey, seal};
-use quilt_raft::{Consistency, Leadership, View};
+use quilt_raft::{Consistency, Leadership, View, until_next_check};
 use quilt_storage::{Home, Snapshots};
 
 use self::job::{Job, Place};
@@ -141,7 +141,7 @@ impl Backups {
             }
 
             self.run_due_steps(now).await;
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(until_next_check(CHECK_INTERVAL)).await;
         }
     }
 

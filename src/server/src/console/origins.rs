@@ -13,7 +13,7 @@ use quilt_api_types::status::About;
 use quilt_host::identity::{api_addresses, names};
 use quilt_host::tls::files::ReplicaFiles;
 use quilt_host::ui_port::list_origins;
-use quilt_raft::Replica;
+use quilt_raft::{Replica, until_next_check};
 
 /// The origins of all members. Those of a replica that is down are kept, even across a restart, because the pages
 /// loaded from that replica are the ones that need to reach the others.
@@ -44,7 +44,7 @@ impl KnownOrigins {
                 }
                 *self.by_replica.write() = known;
             }
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            tokio::time::sleep(until_next_check(Duration::from_secs(1))).await;
         }
     }
 

@@ -18,6 +18,12 @@ pub(crate) use runtime::{Runtime, blocking};
 pub use world::{World, yield_now};
 pub(crate) use world::{panicked, random_u64, waited_for_cpu, wall_ms};
 
+/// Returns `interval`: waking a simulated host costs nothing.
+#[must_use]
+pub const fn until_next_check(interval: std::time::Duration) -> std::time::Duration {
+    interval
+}
+
 /// Stands in for a replica's threads: here they are the tasks of the replica's host, and end when that host is killed.
 pub(crate) struct Threads {
     host: Host,

@@ -16,7 +16,7 @@ use quilt_kube_api::store::directory::{self, Cluster, DELETED_CLUSTERS};
 use quilt_kube_api::store::tenant_range;
 use quilt_proto::leader_service::{Done, DropClusterRequest};
 use quilt_proto::{ClusterId, Op, Revision, Txn};
-use quilt_raft::{Decision, Replica, Room, View};
+use quilt_raft::{Decision, Replica, Room, View, until_next_check};
 use tokio::time::Instant;
 
 use super::clusters::plan_deletion;
@@ -44,7 +44,7 @@ pub async fn sweep_clusters(api: Arc<Api>, stop: impl Future<Output = ()>) {
 async fn keep_expiring(api: &Api) {
     let mut expiring = Expiring::default();
     loop {
-        tokio::time::sleep(EXPIRY_INTERVAL).await;
+        tokio::time::sleep(until_next_check(EXPIRY_INTERVAL)).await;
         if let Err(error) = expiring.delete_due(api, api.replica.cluster_time_ms()).await {
             tracing::warn!(%error, "cannot delete a cluster whose time to live has ended; retrying later");
         }
