@@ -7,6 +7,7 @@
 //! writing the data. From then on, every call that writes or reads entries fails with [`LogError::Stopped`], and the
 //! process has to end.
 
+mod extend;
 mod memory;
 mod record;
 mod rocks;

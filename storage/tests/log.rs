@@ -7,6 +7,7 @@ use std::sync::mpsc;
 
 use bytes::Bytes;
 use quilt_storage::{Completion, LogEngine, LogError, LogPosition, LogRecord, Memory, MemoryLog, RocksLog};
+use quilt_test_support::measure_written_bytes;
 
 fn record(index: u64, term: u64) -> LogRecord {
     LogRecord { index, term, leader: term % 3, payload: format!("entry {index} of term {term}").into() }
@@ -217,6 +218,31 @@ fn newest_file(dir: &Path) -> PathBuf {
     paths.filter(|path| path.extension().is_some_and(|ending| ending == "log")).max().unwrap()
 }
 
+/// The offset at which the records of the newest file end.
+fn measure_records(dir: &Path) -> usize {
+    measure_written_bytes(&newest_file(dir)).unwrap().try_into().unwrap()
+}
+
+/// A sync seldom has to store a new length of the file, however long the log grows, and no record is lost by that.
+#[test]
+fn the_write_ahead_log_is_longer_than_its_records() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = RocksLog::open(dir.path(), &Memory { log_memtable_bytes: 2 << 20, ..Memory::default() }).unwrap();
+    let entry = |index| LogRecord { payload: vec![9; 10_000].into(), ..record(index, 1) };
+
+    let mut lengths = std::collections::BTreeSet::new();
+    for index in 0..300 {
+        append(&log, vec![entry(index)]).unwrap();
+        let file = newest_file(dir.path());
+        lengths.insert((file.metadata().unwrap().len(), file));
+    }
+    assert!(lengths.len() < 100, "{lengths:?}");
+    assert!(lengths.iter().all(|(length, _)| *length < 2 << 20), "{lengths:?}");
+
+    drop(log);
+    assert_eq!(open(dir.path()).read(0..300).unwrap(), (0..300).map(entry).collect::<Vec<_>>());
+}
+
 /// If a power failure kept only part of the last write, that write is removed. Everything before it stays, and the log
 /// continues from there.
 #[test]
@@ -224,10 +250,10 @@ fn a_torn_last_write_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
     append(&log, records(0..20, 1)).unwrap();
-    let before = std::fs::read(newest_file(dir.path())).unwrap().len();
+    let before = measure_records(dir.path());
     let large = LogRecord { payload: vec![9; 100_000].into(), ..record(20, 1) };
     append(&log, vec![large]).unwrap();
-    let end = std::fs::read(newest_file(dir.path())).unwrap().len();
+    let end = measure_records(dir.path());
 
     // Each case has the length of the file after the power failure, and a range of its bytes that reads as zeros.
     let tears = [
@@ -235,6 +261,8 @@ fn a_torn_last_write_is_removed() {
         (before + 512, 0..0),
         (end, before + 2_048..before + 2_560),
         (end, before + 60_000..before + 61_024),
+        (end + 9_000, before + 2_048..before + 2_560),
+        (end + 9_000, end - 700..end),
     ];
 
     for (kept, lost) in tears {
@@ -267,7 +295,7 @@ fn damage_in_the_middle_is_an_error() {
     let copy = copy_of(dir.path());
     let path = newest_file(copy.path());
     let mut content = std::fs::read(&path).unwrap();
-    let middle = content.len() / 2;
+    let middle = measure_records(copy.path()) / 2;
     content[middle] ^= 1;
     std::fs::write(&path, &content).unwrap();
 

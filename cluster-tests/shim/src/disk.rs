@@ -66,6 +66,11 @@ fn sync(descriptor: c_int, call: unsafe fn(c_int) -> c_int) -> c_int {
         return unsafe { call(descriptor) };
     };
 
+    // A write-ahead log is longer than its records, which end where its writer stands.
+    // SAFETY: asking for the offset changes nothing.
+    let offset = unsafe { libc::lseek(descriptor, 0, libc::SEEK_CUR) };
+    let length = u64::try_from(offset).ok().filter(|offset| (1..length).contains(offset)).unwrap_or(length);
+
     hang::hold_sync(descriptor);
     delay();
     if fails() {

@@ -308,7 +308,7 @@ fn check_no_panic(cluster: &Cluster, id: u16, mut proof: Proof) -> Proof {
 /// Changes a byte in the first half of a file, where its rows are. Returns the byte and a description of it.
 fn flip_random_byte(path: &Path, rng: &mut Rng) -> Result<(FlippedByte, String)> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
-    let length = file.metadata()?.len();
+    let length = quilt_test_support::measure_written_bytes(path)?;
     let at = rng.within(length / 10..(length / 2).max(length / 10 + 1));
     let byte = FlippedByte { file, at };
     byte.flip()?;

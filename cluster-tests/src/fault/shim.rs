@@ -227,14 +227,15 @@ impl Shim {
         let mut dropped = Dropped::default();
         for (path, metadata) in list_files(&self.root)? {
             let durable_length = self.durable_length(metadata.ino())?;
-            if durable_length >= metadata.len() {
+            let length = quilt_test_support::measure_written_bytes(&path)?;
+            if durable_length >= length {
                 continue;
             }
 
             let file = OpenOptions::new().write(true).open(&path)?;
             let kept = match tail {
                 Tail::Dropped => durable_length,
-                Tail::Torn => rng.within(durable_length..metadata.len() + 1),
+                Tail::Torn => rng.within(durable_length..length + 1),
             };
             if tail == Tail::Torn && kept > durable_length + SECTOR && rng.percent(50) {
                 let sector = rng.within(durable_length.div_ceil(SECTOR)..kept / SECTOR);
@@ -246,7 +247,7 @@ impl Shim {
 
             file.set_len(kept).with_context(|| format!("{} cannot be cut", path.display()))?;
             dropped.files += 1;
-            dropped.bytes += metadata.len() - kept;
+            dropped.bytes += length - kept;
         }
 
         // Everything that has survived the power cut is on the disk.

@@ -29,7 +29,7 @@ fn count_ours(list: &Value) -> usize {
 /// Corrupts 16 bytes in each 8 KiB of a file, or only in the first 8 KiB.
 fn damage(file: &Path, parts: Parts) -> Result<()> {
     let open = std::fs::OpenOptions::new().read(true).write(true).open(file)?;
-    let length = open.metadata()?.len();
+    let length = quilt_test_support::measure_written_bytes(file)?;
 
     for at in (64..length.saturating_sub(16)).step_by(8 << 10) {
         let mut bytes = [0; 16];

@@ -32,7 +32,7 @@ fn tables(data: &Path) -> Vec<PathBuf> {
 /// The content of a file with one bit flipped in its middle.
 fn flipped(path: &Path) -> Vec<u8> {
     let mut content = std::fs::read(path).expect("readable");
-    let middle = content.len() / 2;
+    let middle = usize::try_from(quilt_test_support::measure_written_bytes(path).expect("readable") / 2).expect("fits");
     content[middle] ^= 0x40;
     content
 }

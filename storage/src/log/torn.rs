@@ -40,11 +40,8 @@ pub(crate) enum Tail {
     },
 }
 
-/// Reads the write-ahead log record by record. Changes nothing.
-///
-/// RocksDB cannot do this: if the length of a record is corrupt, the record may seem to be cut short by the end of the
-/// file, and RocksDB would drop everything after it.
-pub(crate) fn inspect(dir: &Path) -> io::Result<Tail> {
+/// The files of the write-ahead log in `dir`, the oldest first.
+pub(super) fn list_write_ahead_logs(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files: Vec<(u64, PathBuf)> = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
@@ -53,10 +50,18 @@ pub(crate) fn inspect(dir: &Path) -> io::Result<Tail> {
             files.push((number, path));
         }
     }
-    files.sort();
 
+    files.sort();
+    Ok(files.into_iter().map(|(_, path)| path).collect())
+}
+
+/// Reads the write-ahead log record by record. Changes nothing.
+///
+/// RocksDB cannot do this: if the length of a record is corrupt, the record may seem to be cut short by the end of the
+/// file, and RocksDB would drop everything after it.
+pub(crate) fn inspect(dir: &Path) -> io::Result<Tail> {
     let mut contents = Vec::new();
-    for (_, path) in files {
+    for path in list_write_ahead_logs(dir)? {
         let content = std::fs::read(&path)?;
         if !content.is_empty() {
             contents.push((path, content));
@@ -104,8 +109,9 @@ pub(crate) fn damaged_at(file: &Path, at: u64) -> String {
     format!("the record at offset {at} of {} is corrupt", file.display())
 }
 
-/// Half a sector. A lost sector within a record contains at least one aligned piece of this size.
-const UNWRITTEN_BYTES: usize = 256;
+const SECTOR_BYTES: usize = 512;
+/// A lost sector within a record contains at least one aligned piece of this size.
+const UNWRITTEN_BYTES: usize = SECTOR_BYTES / 2;
 
 /// Whether a crash left the last record, at `from`, incomplete: it is cut short, or some of its sectors were never
 /// written. A record that is complete, but does not match its checksum, was changed later.
@@ -124,23 +130,27 @@ fn looks_torn(content: &[u8], from: usize) -> bool {
         }
     }
 
-    let Some(rest) = content.get(at..).filter(|rest| rest.len() >= HEADER_BYTES) else { return true };
+    // Sectors that were never written read as zeros, and so does the space by which the file was extended.
+    let written = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let rest = content.get(at..written).unwrap_or_default();
+    let &[c0, c1, c2, c3, l0, l1, kind, ref payload @ ..] = rest else { return true };
+
     let zeros = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    // Sectors that were never written read as zeros. At both ends of the record, only part of a sector belongs to it.
-    let header = rest.get(..HEADER_BYTES);
-    let end = rest.get(rest.len() - 2..);
-    if header.is_some_and(zeros) || end.is_some_and(zeros) || rest.chunks(UNWRITTEN_BYTES).any(zeros) {
+    if zeros(&[c0, c1, c2, c3, l0, l1, kind]) || rest.chunks(UNWRITTEN_BYTES).any(zeros) {
         return true;
     }
 
-    let &[c0, c1, c2, c3, l0, l1, kind, ref payload @ ..] = rest else { return true };
-    if usize::from(u16::from_le_bytes([l0, l1])) <= payload.len() {
+    // One more zero may be the record's own last byte, if its sector was written.
+    let own_zeros = usize::from(written < content.len() && !written.is_multiple_of(SECTOR_BYTES));
+    if usize::from(u16::from_le_bytes([l0, l1])) <= payload.len() + own_zeros {
         return false;
     }
-    // The length field reaches beyond the file, so the record seems to be cut short. But if the rest of the file
-    // matches the checksum, the record is complete and only its length field is corrupt.
-    let checked = [&[kind], payload].concat();
-    masked(crc32c(&checked)) != u32::from_le_bytes([c0, c1, c2, c3])
+
+    // The length field reaches beyond what is written, so the record seems to be cut short. But if that much matches
+    // the checksum, the record is complete and only its length field is corrupt.
+    let checksum = u32::from_le_bytes([c0, c1, c2, c3]);
+    let matches = |zeros: usize| masked(crc32c(&[&[kind], payload, &vec![0; zeros]].concat())) == checksum;
+    !matches(0) && !matches(1)
 }
 
 impl Cut {
@@ -339,5 +349,34 @@ mod tests {
         damaged[5] ^= 0x10;
         std::fs::write(&path, damaged).unwrap();
         assert!(matches!(inspect(dir.path()).unwrap(), Tail::Damaged { at: 0, .. }));
+    }
+
+    /// The zeros by which a file was extended do not make a corrupt last record look torn, nor a torn one corrupt.
+    #[test]
+    fn zeros_after_the_last_record_change_nothing() {
+        let classify = |content: &[u8]| classify_tail(PathBuf::new(), &[content, &[0; 70_000]].concat());
+        let mut earlier = Vec::new();
+        add(&mut earlier, b"acknowledged");
+
+        for (length, last_byte) in [(300, b'y'), (300, 0), (40_000, b'y'), (40_000, 0)] {
+            let mut content = earlier.clone();
+            add(&mut content, &[vec![b'y'; length], vec![last_byte]].concat());
+            assert_eq!(classify(&content), Tail::Whole);
+
+            for at in (earlier.len()..earlier.len() + HEADER_BYTES).chain([content.len() - 100, content.len() - 2]) {
+                let mut flipped = content.clone();
+                flipped[at] ^= 0x10;
+                assert!(matches!(classify(&flipped), Tail::Damaged { .. }), "byte {at} of {length}");
+            }
+
+            for kept in (earlier.len() + 1..content.len() - 1).step_by(97) {
+                let Tail::Torn(cut) = classify(&content[..kept]) else { panic!("{kept} of {length}") };
+                assert_eq!(cut.end, earlier.len() as u64);
+            }
+        }
+
+        let mut one_byte_in_its_last_sector = Vec::new();
+        add(&mut one_byte_in_its_last_sector, &[b'y'; SECTOR_BYTES + 1 - HEADER_BYTES]);
+        assert!(matches!(classify(&one_byte_in_its_last_sector[..SECTOR_BYTES]), Tail::Torn(_)));
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::{DB, WriteBatch, WriteOptions};
 
+use super::extend::Extender;
 use super::record::{COMMITTED, ENTRIES_END, LOST, PURGED, PlacedRecord, VOTE, encode_entry, encode_purge, entry_key};
 use super::vote::VoteFile;
 use super::{Completion, LogPosition};
@@ -91,6 +92,7 @@ pub(super) fn take_group(queue: &mut VecDeque<Write>) -> Vec<Write> {
 pub(super) struct Writer {
     db: Arc<DB>,
     vote: VoteFile,
+    extender: Extender,
     /// A buffer for encoding entries, which is reused.
     scratch: Vec<u8>,
     /// The log offset (the total size of all entries before a point) up to which tables have been deleted.
@@ -112,7 +114,7 @@ pub(super) enum Sync {
 
 impl Writer {
     pub(super) fn new(db: Arc<DB>, vote: VoteFile) -> Self {
-        Self { db, vote, scratch: Vec::new(), deleted_offset: 0 }
+        Self { db, vote, extender: Extender::new(), scratch: Vec::new(), deleted_offset: 0 }
     }
 
     /// Writes a group atomically, in order.
@@ -164,7 +166,9 @@ impl Writer {
 
         let mut options = WriteOptions::default();
         options.set_sync(sync == Sync::Done);
+        let batch_bytes = batch.size_in_bytes();
         self.db.write_opt(batch, &options).map_err(WriteError::Database)?;
+        self.extender.note_batch(self.db.path(), batch_bytes);
 
         // The vote file is written after the database and before the completions. If a crash separates the two writes,
         // the vote has not been reported yet.
