@@ -101,7 +101,7 @@ impl StateMachine {
 
     async fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> Result<(), io::Error> {
         let bytes = |(entry, _): &EntryResponder<TypeConfig>| match &entry.payload {
-            EntryPayload::Normal(bytes) => bytes.0.len(),
+            EntryPayload::Normal(bytes) => codec::count_plain_bytes(bytes),
             EntryPayload::Blank | EntryPayload::Membership(_) => 0,
         };
 

@@ -1,7 +1,7 @@
 //! Encoding of what this crate itself stores: votes, log ids, memberships, and the framing of log entries.
 //!
 //! The small fixed records are bincode after a version byte. Nothing else may use bincode, which cannot read a struct
-//! that has gained a field. Entries are protobuf after a tag byte.
+//! that has gained a field. Entries are protobuf after a tag byte, and may be compressed.
 
 use std::fmt::Write as _;
 
@@ -13,6 +13,7 @@ use quilt_storage::LogRecord;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::base::compression;
 use crate::base::types::{Entry, EntryBytes, LogId, Membership, Vote, log_id};
 
 /// Version of the bincode records.
@@ -24,6 +25,7 @@ const RECORD_BYTES_MAX: usize = 1 << 20;
 const TAG_BLANK: u8 = 0;
 const TAG_ENTRY: u8 = 1;
 const TAG_MEMBERSHIP: u8 = 2;
+const TAG_COMPRESSED_ENTRY: u8 = 3;
 
 /// Stored or received bytes that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -98,14 +100,33 @@ pub(crate) fn encode_entry(entry: &quilt_proto::Entry) -> EntryBytes {
     EntryBytes(bytes.freeze())
 }
 
-/// Decodes the result of [`encode_entry`]. Keys and values are slices of `bytes`, not copies.
+/// Like [`encode_entry`], but compresses the entry if that is worth it. It needs `Feature::CompressedEntries`.
+pub(crate) fn encode_entry_compressed(entry: &quilt_proto::Entry) -> EntryBytes {
+    let plain = encode_entry(entry);
+    let Some(compressed) = compression::compress(&plain.0[1..]) else { return plain };
+    EntryBytes([&[TAG_COMPRESSED_ENTRY][..], &compressed].concat().into())
+}
+
+/// The size of an entry without compression.
+pub(crate) fn count_plain_bytes(bytes: &EntryBytes) -> usize {
+    match bytes.0.split_first() {
+        Some((&TAG_COMPRESSED_ENTRY, compressed)) => compression::read_length(compressed).unwrap_or_default(),
+        _ => bytes.0.len(),
+    }
+}
+
+/// Decodes an entry. Unless it is compressed, keys and values are slices of `bytes`, not copies.
 pub(crate) fn decode_entry(bytes: &EntryBytes) -> Result<quilt_proto::Entry, CodecError> {
     let damaged = |reason: String| CodecError::Damaged { what: "entry", reason };
-    if bytes.0.first() != Some(&TAG_ENTRY) {
-        return Err(damaged("not tagged as an entry".into()));
-    }
+    let plain = match bytes.0.split_first() {
+        Some((&TAG_ENTRY, _)) => bytes.0.slice(1..),
+        Some((&TAG_COMPRESSED_ENTRY, compressed)) => {
+            compression::decompress(compressed).ok_or_else(|| damaged("it cannot be decompressed".into()))?.into()
+        }
+        _ => return Err(damaged("not tagged as an entry".into())),
+    };
 
-    quilt_proto::Entry::decode(bytes.0.slice(1..)).map_err(|error| damaged(error.to_string()))
+    quilt_proto::Entry::decode(plain).map_err(|error| damaged(error.to_string()))
 }
 
 /// Encodes the part of an entry that the log stores besides its log id.
@@ -121,7 +142,7 @@ pub(crate) fn encode_payload(entry: &Entry) -> Bytes {
 pub(crate) fn decode_payload(term: u64, index: u64, payload: Bytes) -> Result<Entry, CodecError> {
     let payload = match payload.first() {
         Some(&TAG_BLANK) => EntryPayload::Blank,
-        Some(&TAG_ENTRY) => EntryPayload::Normal(EntryBytes(payload)),
+        Some(&(TAG_ENTRY | TAG_COMPRESSED_ENTRY)) => EntryPayload::Normal(EntryBytes(payload)),
         Some(&TAG_MEMBERSHIP) => EntryPayload::Membership(decode("membership", &payload[1..])?),
         other => return Err(CodecError::Damaged { what: "entry", reason: format!("unknown tag {other:?}") }),
     };

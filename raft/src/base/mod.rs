@@ -2,13 +2,14 @@
 //!
 //! - [`host`]: the runtime, threads, clocks and randomness, real or simulated.
 //! - [`types`], [`settings`] and [`codec`]: openraft's type parameters, its configuration, and the encoding of its
-//!   records. `inspect` decodes these records for the simulation.
+//!   records. `compression` shrinks large entries, and `inspect` decodes the records for the simulation.
 //! - [`peer`]: the messages between replicas.
 //! - [`error`] and [`leader_id`]: the public errors, and the id of one leadership.
 //! - [`wall`]: wall time, corrected by the clocks of a majority. [`duration`] converts durations to numbers.
 //! - [`stopwatch`], [`trace_id`] and [`latency`]: the timing and the tracing of requests.
 
 pub(crate) mod codec;
+mod compression;
 pub(crate) mod duration;
 pub(crate) mod error;
 pub(crate) mod host;

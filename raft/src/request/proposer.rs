@@ -24,6 +24,7 @@ use prost::Message;
 use quilt_proto::state::Acknowledge;
 use quilt_proto::{Command, Entry, Txn, command};
 use quilt_shares::Claim;
+use quilt_state::Feature;
 use tokio::sync::{Notify, oneshot};
 
 use crate::apply::requests::Requests;
@@ -32,7 +33,7 @@ use crate::base::codec;
 use crate::base::error::{OverBudget, ProposeError};
 use crate::base::host::watch;
 use crate::base::leader_id::LeaderId;
-use crate::base::types::{TypeConfig, committed_leader};
+use crate::base::types::{EntryBytes, TypeConfig, committed_leader};
 use crate::disk::space::{DISK_RESERVE, Space};
 use crate::election::leadership::Leadership;
 use crate::state::applied::Applied;
@@ -158,6 +159,8 @@ struct Proposal {
     entry: Entry,
     /// The size of the commands that were queued.
     bytes: usize,
+    /// The part of `bytes` that the leader has written itself, and not for a client.
+    own_bytes: usize,
     keys: Vec<Key>,
     done: Vec<oneshot::Sender<bool>>,
     reservations: Vec<Reservation>,
@@ -167,6 +170,9 @@ impl Proposal {
     fn add(&mut self, item: QueuedCommand) {
         self.entry.commands.push(item.command);
         self.bytes += item.bytes;
+        if item.fence.is_some() {
+            self.own_bytes += item.bytes;
+        }
         if let Some(key) = item.key {
             self.keys.push(key);
         }
@@ -176,6 +182,15 @@ impl Proposal {
         if let Some(reservation) = item.reservation {
             self.reservations.push(reservation);
         }
+    }
+
+    /// Encodes the entry. An entry that has mostly writes of clients is not compressed, since they would wait for that,
+    /// and their data may be random.
+    fn encode(&self, feature_level: u32) -> EntryBytes {
+        if self.own_bytes > self.bytes / 2 && Feature::CompressedEntries.is_active_at(feature_level) {
+            return codec::encode_entry_compressed(&self.entry);
+        }
+        codec::encode_entry(&self.entry)
     }
 }
 
@@ -452,7 +467,7 @@ impl Proposer {
                         proposal.entry.at_ms = at_ms;
                         proposal.entry.wall_ms = wall_ms;
 
-                        let bytes = codec::encode_entry(&proposal.entry);
+                        let bytes = proposal.encode(self.applied.mark().feature_level);
                         let (responder, result) = ProgressResponder::complete_only();
                         let request = raft.write(bytes).responder(responder);
                         if request.with_leader(committed_leader(leader.term)).await.is_err() {
@@ -614,6 +629,25 @@ mod tests {
 
         drop(entry);
         assert!(first.await.is_err(), "its waiter is notified");
+    }
+
+    /// Only the leader's own writes are compressed, and only once all replicas can read such an entry.
+    #[tokio::test]
+    async fn entries_of_controllers_are_compressed_from_their_feature_level_on() {
+        let level = Feature::CompressedEntries.level();
+        for (fence, level, is_compressed) in
+            [(Some(LEADER), level, true), (Some(LEADER), level - 1, false), (None, level, false)]
+        {
+            let (proposer, _leadership) = leading();
+            proposer.submit(7, 0, [(txn(40_000), fence)]).expect("accepted");
+            let proposal = proposer.take(LEADER, &Requests::new(Mark::default())).expect("a write waits");
+
+            let bytes = proposal.encode(level);
+            assert_eq!(bytes.0.len() < 40_000, is_compressed, "{fence:?} at level {level}");
+            assert!(codec::count_plain_bytes(&bytes) > 40_000);
+            assert_eq!(codec::decode_entry(&bytes).expect("an entry"), proposal.entry);
+            assert!(codec::decode_payload(3, 1, bytes.0).is_ok());
+        }
     }
 
     /// A full queue accepts nothing more and names the rejected requests and the limit. It still recognizes the

@@ -77,10 +77,12 @@ pub enum Feature {
     /// Hosts have records, and the replica of a host stays a learner until its node is ready. Earlier releases would
     /// promote that replica at once.
     HostRecords,
+    /// Large log entries of the controllers and the scheduler are compressed. Earlier releases cannot read them.
+    CompressedEntries,
 }
 
 impl Feature {
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::LevelInData,
         Self::SharedNames,
         Self::EncryptedBackups,
@@ -99,6 +101,7 @@ impl Feature {
         Self::K3sConventions,
         Self::ManifestStates,
         Self::HostRecords,
+        Self::CompressedEntries,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -116,7 +119,8 @@ impl Feature {
             | Self::WireGuard
             | Self::K3sConventions
             | Self::ManifestStates
-            | Self::HostRecords => 4,
+            | Self::HostRecords
+            | Self::CompressedEntries => 4,
         }
     }
 

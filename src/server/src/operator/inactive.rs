@@ -145,6 +145,7 @@ fn describe_effect(feature: Feature) -> &'static str {
             "the subdirectories of --addon-dir are applied too, and quiltd addon list has the files of all replicas"
         }
         Feature::HostRecords => "quiltd setup host records the keys of a host, and gives its replica the vote last",
+        Feature::CompressedEntries => "large log entries of the controllers and the scheduler are compressed",
     }
 }
 
