@@ -96,7 +96,8 @@ impl Changes {
         let watched = KeyPrefix::cluster(cluster)?;
         let newest = common.replica.read(Consistency::Stale, READ_DEADLINE).await?;
         let view = from.map(|revision| newest.at(revision)).transpose()?.unwrap_or(newest);
-        let events = common.replica.list_view_then_watch(view, &listed, watched, add).await?;
+        let mut events = common.replica.list_view_then_watch(view, &listed, watched, add).await?;
+        events.allow_dozing(R::is_urgent);
         runner.follow(&Batch { events: Vec::new(), upto: events.position() });
 
         let idle_after = common.idle_after;

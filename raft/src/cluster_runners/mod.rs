@@ -31,7 +31,7 @@ use openraft::async_runtime::Select4;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use quilt_proto::leader_service::decode;
-use quilt_proto::{ClusterId, Key, KeyError, KeyPrefix, Record};
+use quilt_proto::{ClusterId, Event, Key, KeyError, KeyPrefix, Record};
 use quilt_shares::Holder;
 use quilt_state::feature::Feature;
 use serde::Deserialize;
@@ -84,6 +84,13 @@ pub trait ClusterRunner: Send + 'static {
 
     /// Whether an idle cluster needs its runner after a change of this key.
     fn is_woken_by(key: &Key) -> bool;
+
+    /// Whether the runner needs a change at once. Other changes may reach it half a second late. This is called on the
+    /// Raft thread, so it must be fast.
+    #[must_use]
+    fn is_urgent(event: &Event) -> bool {
+        Self::is_woken_by(&event.key)
+    }
 
     /// Adds a listed record to the index.
     fn add_record(&mut self, key: &Key, record: &Record);

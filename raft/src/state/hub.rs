@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use crate::base::error::WatchError;
 use crate::base::host;
 use crate::state::applied::Applied;
+use crate::state::doze::{Doze, Dozers, IsUrgent};
 use crate::state::view::View;
 
 /// Events returned to a watcher at once, unless a single transaction has more.
@@ -87,6 +88,7 @@ struct Slot {
     oldest: QuietRange,
     dropped: AtomicBool,
     wake: Notify,
+    dozers: Dozers,
     /// The number of watchers. Changes only while the ring is locked.
     watchers: AtomicUsize,
 }
@@ -125,6 +127,7 @@ impl Slot {
             oldest: QuietRange::default(),
             dropped: AtomicBool::new(false),
             wake: Notify::new(),
+            dozers: Dozers::default(),
             watchers: AtomicUsize::new(0),
         }
     }
@@ -206,9 +209,11 @@ impl Ring {
         let mut txn: Option<Txn> = None;
         for event in events {
             let end = event.txn_end;
+            let bytes = estimate_bytes(&event);
             if !self.slots.is_empty() {
                 for key in slot_keys(&event) {
                     let Some(slot) = self.slots.get(&key) else { continue };
+                    slot.dozers.note_event(&event, bytes);
                     let must_wake = slot.note_match(end, self.head, self.floor);
                     if must_wake {
                         matched.push(Arc::clone(slot));
@@ -216,7 +221,6 @@ impl Ring {
                 }
             }
 
-            let bytes = estimate_bytes(&event);
             self.bytes += bytes;
             match &mut txn {
                 Some(open) if open.end == end => {
@@ -356,7 +360,7 @@ impl Hub {
             Arc::clone(slot)
         };
 
-        EventStream { hub: Arc::clone(self), slot, filter, position: from, start_checked: false }
+        EventStream { hub: Arc::clone(self), slot, filter, position: from, start_checked: false, doze: None }
     }
 }
 
@@ -368,6 +372,7 @@ pub struct EventStream {
     position: Revision,
     /// Whether the starting revision has been checked against compaction and deletion.
     start_checked: bool,
+    doze: Option<Box<Doze>>,
 }
 
 impl std::fmt::Debug for EventStream {
@@ -385,6 +390,12 @@ enum RingRead {
 }
 
 impl EventStream {
+    /// Lets the watcher [doze](crate::state::doze) through events that are not urgent.
+    #[cfg_attr(simulated, allow(dead_code, reason = "only controllers and scheduler doze"))]
+    pub(crate) fn allow_dozing(&mut self, is_urgent: IsUrgent) {
+        self.doze = Some(Box::new(Doze::new(is_urgent)));
+    }
+
     /// Returns the next matching transactions. Cancel-safe: dropping the future loses no events.
     ///
     /// # Errors
@@ -395,12 +406,24 @@ impl EventStream {
             // Register for the wake-up before reading, so that a change in between is not missed.
             let mut woken = std::pin::pin!(slot.wake.notified());
             woken.as_mut().enable();
+            let dozing = self.doze.as_ref().and_then(|doze| doze.begin(&slot.dozers));
 
             self.check_start()?;
-            match self.read_ring()? {
-                RingRead::Found(batch) => return Ok(batch),
-                RingRead::Idle => woken.await,
-                RingRead::Behind => {
+            match (self.read_ring()?, dozing) {
+                (RingRead::Found(batch), _) => {
+                    if let Some(doze) = &mut self.doze {
+                        doze.note_batch(batch.events.iter().map(|event| &**event));
+                    }
+                    return Ok(batch);
+                }
+                (RingRead::Idle, Some(dozing)) => dozing.await,
+                (RingRead::Idle, None) => {
+                    if let Some(doze) = &mut self.doze {
+                        doze.end();
+                    }
+                    woken.await;
+                }
+                (RingRead::Behind, _) => {
                     if let Some(batch) = self.read_history()? {
                         return Ok(batch);
                     }
@@ -611,6 +634,36 @@ mod tests {
         let second = busy.change("secrets");
         busy.change("configmaps");
         assert_eq!(revisions(&watch.next().await.expect("not lagging")), [first, second]);
+    }
+
+    /// After two batches without an urgent event, only an urgent event or the end of the doze wakes a watcher. It misses
+    /// nothing.
+    #[cfg(not(simulated))]
+    #[tokio::test(start_paused = true)]
+    async fn a_dozing_watch_is_woken_only_by_urgent_events() {
+        for is_urgent_sent in [true, false] {
+            let mut busy = TestHub::new();
+            let mut watch = busy.hub.watch(KeyPrefix::cluster("default").expect("valid"), Revision::new(busy.at));
+            watch.allow_dozing(|event| event.key.parts().resource == "pods");
+            for _ in 0..2 {
+                let mut next = std::pin::pin!(watch.next());
+                assert!(futures::poll!(&mut next).is_pending());
+                busy.change("configmaps");
+                assert!(matches!(futures::poll!(&mut next), std::task::Poll::Ready(Ok(_))));
+            }
+
+            let mut next = std::pin::pin!(watch.next());
+            assert!(futures::poll!(&mut next).is_pending());
+            let mut expected = vec![busy.change("configmaps")];
+            assert!(futures::poll!(&mut next).is_pending());
+
+            if is_urgent_sent {
+                expected.push(busy.change("pods"));
+            }
+            let began = tokio::time::Instant::now();
+            assert_eq!(revisions(&next.await.expect("not lagging")), expected);
+            assert_eq!(began.elapsed().is_zero(), is_urgent_sent);
+        }
     }
 
     /// A watch that has missed a change which has left ring and history receives an error, not silence.

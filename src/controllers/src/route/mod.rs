@@ -17,7 +17,7 @@ use quilt_objects::kinds::split_api_version;
 use quilt_objects::rules::system_objects;
 use quilt_objects::rules::system_objects::addresses::{IP_ADDRESSES, SERVICE_CIDRS};
 use quilt_objects::rules::system_objects::served::{API_SERVICES, AUTOMANAGED};
-use quilt_proto::Key;
+use quilt_proto::{Event, Key, Record};
 use quilt_values::{k3s, well_known};
 
 use crate::cache::markers::{CLUSTER_ROLES, NODE_LEASES, RBAC_GROUP, is_node_lease};
@@ -108,6 +108,35 @@ pub fn is_ignored(key: &Key) -> bool {
 pub fn is_followed(key: &Key) -> bool {
     let parts = key.parts();
     (parts.group, parts.resource) == (RBAC_GROUP, CLUSTER_ROLES)
+}
+
+/// Whether a change may cause work or be a heartbeat. A large object counts as one that does, since searching it would
+/// take too long.
+#[must_use]
+pub fn may_cause_work(event: &Event) -> bool {
+    const SEARCHED_BYTES_MAX: usize = 16 << 10;
+
+    let key = &event.key;
+    if is_ignored(key) {
+        return is_node_lease(key);
+    }
+
+    let is_known_plain = |record: &Record| record.value.len() <= SEARCHED_BYTES_MAX && is_plain(key, &record.value);
+    let stays_plain =
+        || event.record.as_deref().is_some_and(is_known_plain) && event.previous.as_deref().is_none_or(is_known_plain);
+    is_read_uncached(key) || !stays_plain()
+}
+
+/// Whether [`work_of_uncached`] has work for changes of this key.
+fn is_read_uncached(key: &Key) -> bool {
+    let parts = key.parts();
+    match (parts.group, parts.resource) {
+        ("", "configmaps") => parts.name == system_objects::ROOT_CA,
+        ("", "endpoints" | "serviceaccounts")
+        | ("node.k8s.io", "runtimeclasses")
+        | ("storage.k8s.io", "csidrivers") => true,
+        _ => false,
+    }
 }
 
 /// Adds the work that a change causes. `deleted_uid` is the uid of an object that was deleted, cached or not.
@@ -252,6 +281,10 @@ fn affects_the_same(change: &Change) -> bool {
 /// A changed ConfigMap `kube-root-ca.crt` is repaired. The Endpoints of `default/kubernetes` also affect the Services
 /// of type `LoadBalancer`, and a CSIDriver affects the attachment of volumes to nodes.
 pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
+    if !is_read_uncached(key) {
+        return;
+    }
+
     let parts = key.parts();
     match (parts.group, parts.resource) {
         ("", "endpoints") => {
@@ -261,7 +294,7 @@ pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>)
                 queue_load_balancers(cluster, into);
             }
         }
-        ("", "configmaps") if parts.name == system_objects::ROOT_CA => restore_defaults(cluster, key, into),
+        ("", "configmaps") => restore_defaults(cluster, key, into),
         ("", "serviceaccounts") => wake_owners(cluster, parts.namespace, into),
         ("node.k8s.io", "runtimeclasses") => wake_owners(cluster, "", into),
         ("storage.k8s.io", "csidrivers") => storage::queue_attachments(cluster.resource("", "nodes", ""), into),

@@ -20,7 +20,7 @@ use crate::cache::markers::is_node_lease;
 use crate::cache::object::Object;
 use crate::cache::{Change, Cluster};
 use crate::memory::heartbeats::HeartbeatError;
-use crate::route::{is_cached, is_followed, is_ignored, is_plain, work_of, work_of_uncached};
+use crate::route::{is_cached, is_followed, is_ignored, is_plain, may_cause_work, work_of, work_of_uncached};
 use crate::runtime::runner::{Memory, Runner, Shared};
 use crate::view::work::{Controller, Work};
 
@@ -72,6 +72,10 @@ impl ClusterRunner for Index {
     /// time.
     fn is_woken_by(key: &Key) -> bool {
         !is_ignored(key) && !is_address_of_api(key) && key.parts().group != "coordination.k8s.io"
+    }
+
+    fn is_urgent(event: &Event) -> bool {
+        may_cause_work(event)
     }
 
     fn add_record(&mut self, key: &Key, record: &Record) {

@@ -165,3 +165,34 @@ fn an_idle_cluster_sleeps_through_the_loss_of_a_replica() {
     assert!(wakes("", "services", "kubernetes"));
     assert!(!wakes("", "events", "web"));
 }
+
+/// The controllers need a change at once unless its object is one that none of them reads, before and after.
+#[test]
+fn only_changes_that_may_cause_work_are_urgent() {
+    use quilt_proto::{Event, EventKind, Record};
+    use quilt_raft::ClusterRunner;
+
+    const PLAIN: Option<&str> = Some(r#"{"metadata":{}}"#);
+    const OWNED: Option<&str> = Some(r#"{"metadata":{"ownerReferences":[]}}"#);
+    let cases = [
+        (["", "configmaps", "default", "a"], [None, PLAIN], false),
+        (["coordination.k8s.io", "leases", "default", "a"], [PLAIN, PLAIN], false),
+        (["", "events", "default", "a"], [PLAIN, None], false),
+        (["", "configmaps", "default", "a"], [PLAIN, OWNED], true),
+        (["", "configmaps", "default", "a"], [OWNED, PLAIN], true),
+        (["", "configmaps", "default", "a"], [PLAIN, None], true),
+        (["", "configmaps", "default", "kube-root-ca.crt"], [PLAIN, PLAIN], true),
+        (["", "serviceaccounts", "default", "a"], [None, PLAIN], true),
+        (["coordination.k8s.io", "leases", "kube-node-lease", "a"], [PLAIN, PLAIN], true),
+        (["", "pods", "default", "a"], [PLAIN, PLAIN], true),
+    ];
+
+    for ([group, resource, namespace, name], versions, is_urgent) in cases {
+        let key = Key::new("c", group, resource, namespace, name).expect("valid");
+        let make_record = |text: &'static str| Arc::new(Record { value: text.into(), ..Record::default() });
+        let [previous, record] = versions.map(|version| version.map(make_record));
+        let revision = Revision::new(2);
+        let event = Event { revision, txn_end: revision, key, kind: EventKind::Update, record, previous };
+        assert_eq!(Index::is_urgent(&event), is_urgent, "{resource} {name} {versions:?}");
+    }
+}
