@@ -39,7 +39,7 @@ fn last_index(request: &Request) -> u64 {
 /// Whether `request` has only small entries that consist of transactions, and `accepts` returns true for each of them.
 fn has_only_txns(request: &Request, accepts: impl Fn(&Txn) -> bool) -> bool {
     let size = |entry: &Entry| match &entry.payload {
-        EntryPayload::Normal(bytes) => bytes.0.len(),
+        EntryPayload::Normal(bytes) => codec::count_plain_bytes(bytes),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     };
     if request.entries.iter().map(size).sum::<usize>() > ROUTINE_BYTES_MAX {
