@@ -51,7 +51,7 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
         loop {
             // Sleep before the first check too. That check reads every cluster, and would compete with the requests
             // that have queued up during the election.
-            sleep(CHECK_INTERVAL).await;
+            sleep(quilt_raft::until_next_check(CHECK_INTERVAL)).await;
             if let Err(cause) = Box::pin(run_round(&mut rounds, writer)).await {
                 tracing::debug!(%cause, "reading the clusters failed and is retried");
             }

@@ -53,7 +53,7 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
             () = &mut stop => break,
         }
         tokio::select! {
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            () = tokio::time::sleep(quilt_raft::until_next_check(CHECK_INTERVAL)) => {}
             () = &mut stop => break,
         }
     }

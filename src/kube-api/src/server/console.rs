@@ -82,7 +82,7 @@ impl Api {
         let mut swept = Vec::new();
         let mut next = Instant::now();
         loop {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            tokio::time::sleep(quilt_raft::until_next_check(Duration::from_secs(1))).await;
             let current =
                 self.options.external.as_ref().map(|external| external.console_configurations()).unwrap_or_default();
             if self.replica.leadership().borrow().held().is_none() || current == swept && Instant::now() < next {

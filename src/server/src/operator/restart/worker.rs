@@ -131,7 +131,8 @@ impl Restarts {
             self.report.send_if_modified(|report| std::mem::replace(&mut report.is_ready, is_ready) != is_ready);
 
             let is_busy = !is_ready || is_rolling;
-            tokio::time::sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
+            let interval = if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL };
+            tokio::time::sleep(quilt_raft::until_next_check(interval)).await;
         }
     }
 
