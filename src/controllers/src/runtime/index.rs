@@ -166,8 +166,8 @@ fn read(key: &Key, record: &Record) -> Option<Object> {
 impl Cache {
     /// Whether the cluster has objects that may need a reconcile merely because time passes.
     pub(super) fn has_timed_objects(&self) -> bool {
-        let kinds = [("", "nodes"), ("", "pods"), ("batch", "cronjobs"), ("autoscaling", "horizontalpodautoscalers")];
-        kinds.into_iter().any(|(group, resource)| self.cluster.resource(group, resource, "").next().is_some())
+        let mut timed = Index::TIMED_RESOURCES.iter();
+        timed.any(|(group, resource)| self.cluster.resource(group, resource, "").next().is_some())
     }
 
     /// Caches a record, or removes its key if the object is not to be cached. Returns the change, if it can cause work.
