@@ -1,3 +1,5 @@
+//! Tests which commit notices the leader sends, and which of them the follower answers.
+
 use futures::FutureExt;
 use futures::stream::BoxStream;
 use openraft::raft::AppendError;
