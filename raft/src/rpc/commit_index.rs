@@ -5,12 +5,12 @@
 //! the follower. Every entry is awaited, except a small one that writes only *routine* keys
 //! ([`crate::Options::is_routine`]), has no write of that follower, and matches none of its watches.
 //!
-//! A notice that is held back delays the follower's apply by one heartbeat at most. Nothing but latency depends on it:
-//! a linearizable read makes the leader send heartbeats at once.
+//! A notice that is held back delays the follower's apply until the first heartbeat after its acknowledgement. Nothing
+//! but latency depends on it, and a linearizable read on the follower awaits all entries up to its read index.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use futures::task::AtomicWaker;
 use futures::{Stream, StreamExt};
@@ -75,6 +75,15 @@ fn writes_only(txn: &Txn, accepts: impl Fn(&Key) -> bool) -> bool {
     })
 }
 
+/// What the leader knows from a follower's own requests.
+#[derive(Clone, Copy)]
+pub(super) struct Requested {
+    /// The session in which the follower numbers its writes.
+    pub(super) session: u64,
+    /// The highest index that the follower must apply for its linearizable reads.
+    pub(super) read_index: u64,
+}
+
 /// The leader's side of one append stream.
 pub(super) struct Notices {
     is_routine: fn(&Key) -> bool,
@@ -101,20 +110,23 @@ impl Notices {
         convert::append_reply_in(reply)
     }
 
-    /// Returns the requests to send: `first`, and those of `rest` but for the notices that nobody awaits. `session`
-    /// returns the session in which the follower numbers its writes.
+    /// Returns the requests to send: `first`, and those of `rest` but for the notices that nobody awaits. `requested`
+    /// must wake the given waker when the read index rises.
     pub(super) fn select_requests(
         self: Arc<Self>,
         first: Request,
         rest: impl Stream<Item = Request> + Send + Unpin,
-        session: impl Fn() -> u64 + Send,
+        requested: impl Fn(&Waker) -> Requested + Send,
     ) -> impl Stream<Item = Request> + Send {
         // Nothing is known about the entries of earlier streams.
         self.awaited_index.fetch_max(last_index(&first), Ordering::Relaxed);
 
         let mut rest = rest.fuse();
         let mut selection = Selection { notices: self, held: None, sent_commit: first.leader_commit };
-        let selected = futures::stream::poll_fn(move |cx| selection.poll_next(cx, &mut rest, session()));
+        let selected = futures::stream::poll_fn(move |cx| {
+            let requested = requested(cx.waker());
+            selection.poll_next(cx, &mut rest, requested)
+        });
         futures::stream::once(std::future::ready(first)).chain(selected)
     }
 }
@@ -132,7 +144,7 @@ impl Selection {
         &mut self,
         cx: &mut Context<'_>,
         requests: &mut (impl Stream<Item = Request> + Unpin),
-        session: u64,
+        Requested { session, read_index }: Requested,
     ) -> Poll<Option<Request>> {
         let notices = &*self.notices;
         notices.sender.register(cx.waker());
@@ -159,7 +171,7 @@ impl Selection {
         }
 
         let sent_index = self.sent_commit.map_or(0, |id| id.index);
-        if notices.awaited_index.load(Ordering::Relaxed) <= sent_index {
+        if notices.awaited_index.load(Ordering::Relaxed).max(read_index) <= sent_index {
             return Poll::Pending;
         }
 

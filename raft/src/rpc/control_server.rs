@@ -155,7 +155,7 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
         Body::Vote(request) => Body::VoteReply(handle_vote(service, request).await?),
         Body::PreVote(request) => Body::VoteReply(would_vote(service, &convert::vote_request_in(request)).await?),
         Body::Transfer(request) => Body::TransferReply(handle_transfer(service, request).await?),
-        Body::ReadIndex(_) => Body::ReadIndexReply(ReadIndexReply { result: Some(read_index(service).await?) }),
+        Body::ReadIndex(_) => Body::ReadIndexReply(handle_read_index(service, peer).await?),
         Body::Rejoin(_) => Body::RejoinReply(rejoin(service, peer).await?),
         Body::Ping(_) => Body::PingReply(build_report(service, peer)),
         _ => return Err("not a request".into()),
@@ -359,6 +359,18 @@ async fn rejoin(service: &Service, peer: u64) -> Result<RejoinReply, String> {
         vote: vote.committed.then(|| convert::vote_out(&vote)),
         leader_address: None,
     })
+}
+
+async fn handle_read_index(service: &Service, peer: u64) -> Result<ReadIndexReply, String> {
+    let result = read_index(service).await?;
+    // The heartbeats of this round commit only what the peer had acknowledged, so it may need a commit notice.
+    if let read_index_reply::Result::ReadIndex(index) = &result
+        && let Ok(connection) = service.peers.get(peer)
+    {
+        connection.note_read_index(*index);
+    }
+
+    Ok(ReadIndexReply { result: Some(result) })
 }
 
 async fn read_index(service: &Service) -> Result<read_index_reply::Result, String> {

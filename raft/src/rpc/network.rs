@@ -19,7 +19,7 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use quilt_proto::Key;
 
-use super::commit_index::Notices;
+use super::commit_index::{Notices, Requested};
 use crate::apply::retention::OutgoingSnapshots;
 use crate::apply::state_machine::SnapshotData;
 use crate::base::host;
@@ -242,7 +242,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
 
             let notices = Notices::new(self.is_routine);
             let follower = Arc::clone(&connection);
-            let requests = Arc::clone(&notices).select_requests(first, input, move || follower.session());
+            let requests = Arc::clone(&notices).select_requests(first, input, move |waker| Requested {
+                session: follower.session(),
+                read_index: follower.watch_read_index(waker),
+            });
             let requests = requests.then(|request| async move {
                 // A request without entries only carries a new commit index. Yield before sending it, so that the newly
                 // committed writes of this replica's own clients finish first.

@@ -6,9 +6,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::task::AtomicWaker;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -106,6 +108,10 @@ pub(crate) struct Connection {
     has_lost_log: AtomicBool,
     /// The session in which the peer has last forwarded writes to this replica; 0 if it has forwarded none.
     session: AtomicU64,
+    /// The highest index that the peer must apply for its linearizable reads.
+    read_index: AtomicU64,
+    /// The task that sends appends to the peer.
+    append_sender: AtomicWaker,
 }
 
 /// A peer's report about itself, from its answer to a ping.
@@ -194,6 +200,8 @@ impl Connection {
             acknowledged: Mutex::default(),
             has_lost_log: AtomicBool::new(false),
             session: AtomicU64::new(0),
+            read_index: AtomicU64::new(0),
+            append_sender: AtomicWaker::new(),
             link,
             address,
         })
@@ -258,6 +266,18 @@ impl Connection {
 
     pub(crate) fn session(&self) -> u64 {
         self.session.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_read_index(&self, index: u64) {
+        if self.read_index.fetch_max(index, Ordering::Relaxed) < index {
+            self.append_sender.wake();
+        }
+    }
+
+    /// Returns the highest read index that the peer was given. `append_sender` is woken when it rises.
+    pub(crate) fn watch_read_index(&self, append_sender: &Waker) -> u64 {
+        self.append_sender.register(append_sender);
+        self.read_index.load(Ordering::Relaxed)
     }
 
     pub(crate) fn note_report(&self, reply: &PingReply) {

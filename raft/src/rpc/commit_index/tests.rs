@@ -43,6 +43,7 @@ fn append(index: u64, commands: impl IntoIterator<Item = command::Kind>) -> Requ
 
 struct Leader {
     notices: Arc<Notices>,
+    read_index: Arc<AtomicU64>,
     offer: mpsc::UnboundedSender<Request>,
     selected: BoxStream<'static, Request>,
 }
@@ -53,9 +54,13 @@ impl Leader {
         let notices = Notices::new(is_lease);
         let (offer, offered) = mpsc::unbounded_channel();
         let offered = UnboundedReceiverStream::new(offered);
-        let selected = Arc::clone(&notices).select_requests(notice(1), offered, || FOLLOWER_SESSION).boxed();
+        let read_index = Arc::new(AtomicU64::new(0));
+        let given = Arc::clone(&read_index);
+        let requested =
+            move |_: &Waker| Requested { session: FOLLOWER_SESSION, read_index: given.load(Ordering::Relaxed) };
+        let selected = Arc::clone(&notices).select_requests(notice(1), offered, requested).boxed();
 
-        let mut leader = Self { notices, offer, selected };
+        let mut leader = Self { notices, read_index, offer, selected };
         assert_eq!(leader.take_commit_index(), Some(1), "the first request is always sent");
         leader
     }
@@ -108,6 +113,16 @@ async fn a_notice_is_sent_once_the_follower_awaits_it() {
 
     leader.notices.read_reply(reply(None));
     assert!(leader.commit(append(3, [put_lease()])), "an earlier release awaits every entry");
+}
+
+#[tokio::test]
+async fn a_notice_is_sent_once_a_read_of_the_follower_needs_it() {
+    let mut leader = Leader::open();
+    assert!(!leader.commit(append(2, [put_lease()])));
+
+    leader.read_index.store(2, Ordering::Relaxed);
+    assert_eq!(leader.take_commit_index(), Some(2));
+    assert!(!leader.commit(append(3, [put_lease()])), "the read does not need a later entry");
 }
 
 #[tokio::test]
