@@ -2,7 +2,8 @@
 //! random numbers.
 
 use std::io;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::LazyLock;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 pub(crate) use openraft_rt_tokio::TokioRuntime as Runtime;
 pub(crate) use tokio::runtime::Handle;
@@ -17,10 +18,11 @@ pub(crate) fn wall_ms() -> u64 {
 }
 
 /// How long a loop that checks something once in each `interval` should sleep: until a multiple of the interval on the
-/// wall clock, and for at least half an interval. The loops of a thread then wake it together, instead of one by one.
+/// monotonic clock, and for at least half an interval. The loops of a thread then wake it together.
 #[must_use]
 pub fn until_next_check(interval: Duration) -> Duration {
-    find_next_check(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), interval)
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    find_next_check(ORIGIN.elapsed(), interval)
 }
 
 fn find_next_check(now: Duration, interval: Duration) -> Duration {
