@@ -217,6 +217,11 @@ impl Queue {
     /// Returns whether a write that can linger still has to. If so, this ends the work, and queues it for the time at which
     /// the write is due. If not, the caller calls [`Queue::end_lingering`].
     pub(super) fn linger(&mut self, work: &Work, now: Instant) -> bool {
+        // A retry has waited already, and ending its work here would forget its failures.
+        if self.has_failed(work) {
+            return false;
+        }
+
         let due = *self.lingering.entry(work.clone()).or_insert(now + LINGER);
         if due <= now {
             return false;
@@ -367,6 +372,16 @@ mod tests {
 
         queue.end_lingering(&work("a"));
         assert!(queue.linger(&work("a"), now + LINGER), "the next write lingers again");
+    }
+
+    #[test]
+    fn a_retry_does_not_linger_and_keeps_its_failures() {
+        let mut queue = Queue::default();
+        let now = Instant::now();
+        queue.failed(&work("a"), now);
+
+        assert!(!queue.linger(&work("a"), now));
+        assert!(queue.has_failed(&work("a")));
     }
 
     /// A few reconciles follow each other at once, but a long series takes only its share of the time.
