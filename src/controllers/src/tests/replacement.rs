@@ -77,6 +77,14 @@ fn a_deployment_with_a_plan_writes_its_own_status() {
 }
 
 #[test]
+fn a_deployment_with_large_sets_writes_its_own_status() {
+    let (mut world, _, set) = start();
+    world.change(&set, |object| object["metadata"]["annotations"]["note"] = json!("x".repeat(600 << 10)));
+
+    assert_eq!(list_written(&plan_replacement(&mut world, &set)), ["pods", "replicasets"]);
+}
+
+#[test]
 fn a_deployment_in_a_rollout_writes_its_own_status() {
     let (mut world, key, set) = start();
     set_image(&mut world, &key, "web:2");
