@@ -29,7 +29,7 @@ use tracing::Instrument;
 
 use self::refused_headers::refusal_of;
 use crate::access::audit::PendingEvent;
-use crate::access::authn::credential::active_tenant;
+use crate::access::authn::credential::is_tenant_disabled;
 use crate::access::authn::logins::Method as Login;
 use crate::access::identity::PeerCertificate;
 use crate::http::headers::{REQUEST_ID, mark_unique};
@@ -162,7 +162,7 @@ impl Server {
         let work = async move { server.respond(request, router, &labels).await };
         let work = Stopwatch::scope(Some(measured.stopwatch.clone()), work);
         let work = TraceId::scope(Some(trace_id.clone()), work).in_current_span();
-        let is_disabled = |tenant: &str| matches!(active_tenant(&self.api.replica.own_view(), tenant), Ok(None));
+        let is_disabled = |tenant: &str| is_tenant_disabled(&self.api.replica.own_view(), tenant);
         arrival.serve(Box::pin(work), is_disabled).await.unwrap_or_else(|problem| audit_event.keep(refuse(problem)))
     }
 

@@ -15,7 +15,9 @@ use quilt_host::signals::termination;
 use quilt_host::tls::files::{self, ReplicaFiles};
 use quilt_host::tls::sni::{ApiCertificates, SniCertificates};
 use quilt_host::{identity, machine};
+use quilt_kube_api::access::authn::credential::is_tenant_disabled;
 use quilt_kube_api::audit::Audit;
+use quilt_kube_api::store::candidates::delete_unused_indexes;
 use quilt_kube_api::write::admission::reviewer_of_controller;
 use quilt_kube_api::{Api, ApiOptions, Server};
 use quilt_proto::Key;
@@ -380,7 +382,7 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
     }
     tasks.spawn(|stop| quilt_kube_api::limits::run(Arc::clone(&api.limits), stop));
     tasks.spawn(|stop| Arc::clone(api).scrape_kubelets(Api::SCRAPE_INTERVAL, stop));
-    tasks.spawn(|stop| quilt_kube_api::store::candidates::delete_unused_indexes(Arc::clone(&api.store), stop));
+    tasks.spawn(|stop| delete_unused_indexes(Arc::clone(&api.store), is_tenant_disabled, stop));
     tasks.spawn(|stop| quilt_api::sweep_clusters(Arc::clone(api), stop));
     tasks.spawn(|stop| operator::queue::run(replica.clone(), stop));
     tasks.spawn_until_stop(log_leadership(replica.clone()));

@@ -344,6 +344,12 @@ pub fn active_tenant(view: &View, id: &str) -> Result<Option<ActiveTenant>, Read
     Ok(Some(ActiveTenant { token_epoch, unchanged: Compare::at(&key, revision) }))
 }
 
+/// Whether a tenant is known to be disabled or not to exist.
+#[must_use]
+pub fn is_tenant_disabled(view: &View, id: &str) -> bool {
+    matches!(active_tenant(view, id), Ok(None))
+}
+
 /// Looks up the tenant of a cluster. Returns `None` if there is no such cluster, or if the tenant is disabled.
 pub(super) fn active_tenant_of(view: &View, cluster: &str) -> Result<Option<ActiveTenant>, ReadError> {
     match directory::find(view, cluster)? {

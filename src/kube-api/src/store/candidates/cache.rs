@@ -56,6 +56,8 @@ pub(crate) struct ListCache {
 
 struct ListedResource {
     records: Arc<CachedResource>,
+    /// Who pays for the memory.
+    tenant: Holder,
     /// Whether a second list has begun. Most clients list once and then watch, so the first list keeps nothing.
     is_repeated: bool,
     first_listed: Instant,
@@ -87,16 +89,23 @@ impl ListCache {
         let claim = self.pool.take_if_free(tenant, RESOURCE_BYTES)?;
         let contents = RwLock::new(Contents { reached: Revision::ZERO, entries: BTreeMap::new(), claim });
         let records = Arc::new(CachedResource { resource: resource.clone(), pool: Arc::clone(&self.pool), contents });
-        let listed = ListedResource { records, is_repeated: false, first_listed: now, last_listed: now };
+        let tenant = tenant.clone();
+        let listed = ListedResource { records, tenant, is_repeated: false, first_listed: now, last_listed: now };
         resources.insert(resource.clone(), listed);
         None
     }
 
-    /// Deletes the records that are unused or old, and those of deleted clusters.
-    pub(super) fn delete_unused(&self, view: &View) {
+    /// Deletes the records that are unused or old, and those of deleted clusters and disabled tenants.
+    pub(super) fn delete_unused(&self, view: &View, is_disabled: impl Fn(&str) -> bool) {
+        // The tenants are looked up while the lock is not held.
+        let mut disabled: BTreeSet<Holder> =
+            self.resources.lock().values().map(|listed| listed.tenant.clone()).collect();
+        disabled.retain(|tenant| tenant.is_tenant() && is_disabled(tenant.name()));
+
         let is_unused = |resource: &KeyPrefix, listed: &mut ListedResource| {
             listed.last_listed.elapsed() >= IDLE_MAX
                 || listed.first_listed.elapsed() >= AGE_MAX
+                || disabled.contains(&listed.tenant)
                 || matches!(view.check_readable(resource.cluster_part()), Err(ReadError::Dropped))
         };
 

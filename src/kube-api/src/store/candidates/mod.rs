@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use quilt_objects::views::select::stored::Term;
 use quilt_proto::{Key, KeyPrefix};
-use quilt_raft::{Limit, Page, ReadError, View};
+use quilt_raft::{Limit, Page, ReadError, View, until_next_check};
 
 use self::cache::CachedResource;
 pub(crate) use self::cache::{LIST_CACHE, ListCache, Listing, Style};
@@ -31,7 +31,7 @@ const LARGE: usize = 256;
 /// Most terms of a selector that are considered for an index.
 const TERMS_MAX: usize = 8;
 
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A reader of the records under a prefix in one view, which may skip records that do not fulfil all terms.
 #[derive(Clone)]
@@ -249,12 +249,17 @@ impl Candidates {
 }
 
 /// Deletes the indexes and cached records that are no longer used, and those of deleted clusters, until `stop` completes.
-pub async fn delete_unused_indexes(store: Arc<Store>, stop: impl Future<Output = ()>) {
+/// It also deletes the cached records of each tenant that `is_disabled`.
+pub async fn delete_unused_indexes(
+    store: Arc<Store>,
+    is_disabled: fn(&View, &str) -> bool,
+    stop: impl Future<Output = ()>,
+) {
     tokio::pin!(stop);
-    while tokio::time::timeout(CLEANUP_INTERVAL, &mut stop).await.is_err() {
+    while tokio::time::timeout(until_next_check(CLEANUP_INTERVAL), &mut stop).await.is_err() {
         let view = store.replica.own_view();
         store.attribute_indexes.delete_unused(&view);
-        store.list_cache.delete_unused(&view);
+        store.list_cache.delete_unused(&view, |tenant| is_disabled(&view, tenant));
     }
 }
 

@@ -180,9 +180,9 @@ async fn a_tenant_leaves_others_their_share() {
 }
 
 #[tokio::test]
-async fn records_are_deleted_when_idle_or_old_and_with_their_cluster() {
+async fn records_are_deleted_when_idle_or_old_and_with_their_cluster_or_tenant() {
     let fixture = Fixture::start(LIST_CACHE.size).await;
-    let clusters = ["idle", "old", "gone", "used"];
+    let clusters = ["idle", "old", "gone", "disabled", "used"];
     for cluster in clusters {
         fixture.fill(cluster, 2).await;
         list(&fixture.open(cluster), &fixture.replica.own_view(), &pods(cluster));
@@ -194,7 +194,7 @@ async fn records_are_deleted_when_idle_or_old_and_with_their_cluster() {
     let view = fixture.replica.own_view();
     assert!(matches!(fixture.open("gone").at(&view), Err(ReadError::Dropped)));
 
-    fixture.cache.delete_unused(&view);
+    fixture.cache.delete_unused(&view, |tenant| tenant == "disabled");
     let is_kept = clusters.map(|cluster| fixture.pool.held_by(&Holder::tenant(cluster)) > 0);
-    assert_eq!(is_kept, [false, false, false, true]);
+    assert_eq!(is_kept, [false, false, false, false, true]);
 }
