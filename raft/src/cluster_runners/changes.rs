@@ -97,7 +97,7 @@ impl Changes {
         let newest = common.replica.read(Consistency::Stale, READ_DEADLINE).await?;
         let view = from.map(|revision| newest.at(revision)).transpose()?.unwrap_or(newest);
         let mut events = common.replica.list_view_then_watch(view, &listed, watched, add).await?;
-        events.allow_dozing(R::is_urgent);
+        events.allow_pauses(R::is_urgent);
         runner.follow(&Batch { events: Vec::new(), upto: events.position() });
 
         let idle_after = common.idle_after;

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use crate::base::error::WatchError;
 use crate::base::host;
 use crate::state::applied::Applied;
-use crate::state::doze::{Doze, Dozers, IsUrgent};
+use crate::state::pause::{IsUrgent, Pause, PausedWatchers};
 use crate::state::view::View;
 
 /// Events returned to a watcher at once, unless a single transaction has more.
@@ -88,7 +88,7 @@ struct Slot {
     oldest: QuietRange,
     dropped: AtomicBool,
     wake: Notify,
-    dozers: Dozers,
+    paused: PausedWatchers,
     /// The number of watchers. Changes only while the ring is locked.
     watchers: AtomicUsize,
 }
@@ -127,7 +127,7 @@ impl Slot {
             oldest: QuietRange::default(),
             dropped: AtomicBool::new(false),
             wake: Notify::new(),
-            dozers: Dozers::default(),
+            paused: PausedWatchers::default(),
             watchers: AtomicUsize::new(0),
         }
     }
@@ -213,7 +213,7 @@ impl Ring {
             if !self.slots.is_empty() {
                 for key in slot_keys(&event) {
                     let Some(slot) = self.slots.get(&key) else { continue };
-                    slot.dozers.note_event(&event, bytes);
+                    slot.paused.note_event(&event, bytes);
                     let must_wake = slot.note_match(end, self.head, self.floor);
                     if must_wake {
                         matched.push(Arc::clone(slot));
@@ -360,7 +360,7 @@ impl Hub {
             Arc::clone(slot)
         };
 
-        EventStream { hub: Arc::clone(self), slot, filter, position: from, start_checked: false, doze: None }
+        EventStream { hub: Arc::clone(self), slot, filter, position: from, start_checked: false, pause: None }
     }
 }
 
@@ -372,7 +372,7 @@ pub struct EventStream {
     position: Revision,
     /// Whether the starting revision has been checked against compaction and deletion.
     start_checked: bool,
-    doze: Option<Box<Doze>>,
+    pause: Option<Box<Pause>>,
 }
 
 impl std::fmt::Debug for EventStream {
@@ -390,10 +390,10 @@ enum RingRead {
 }
 
 impl EventStream {
-    /// Lets the watcher [doze](crate::state::doze) through events that are not urgent.
-    #[cfg_attr(simulated, allow(dead_code, reason = "only controllers and scheduler doze"))]
-    pub(crate) fn allow_dozing(&mut self, is_urgent: IsUrgent) {
-        self.doze = Some(Box::new(Doze::new(is_urgent)));
+    /// Lets the watcher [pause](crate::state::pause) through events that are not urgent.
+    #[cfg_attr(simulated, allow(dead_code, reason = "only controllers and scheduler pause"))]
+    pub(crate) fn allow_pauses(&mut self, is_urgent: IsUrgent) {
+        self.pause = Some(Box::new(Pause::new(is_urgent)));
     }
 
     /// Returns the next matching transactions. Cancel-safe: dropping the future loses no events.
@@ -406,20 +406,20 @@ impl EventStream {
             // Register for the wake-up before reading, so that a change in between is not missed.
             let mut woken = std::pin::pin!(slot.wake.notified());
             woken.as_mut().enable();
-            let dozing = self.doze.as_ref().and_then(|doze| doze.begin(&slot.dozers));
+            let pausing = self.pause.as_ref().and_then(|pause| pause.begin(&slot.paused));
 
             self.check_start()?;
-            match (self.read_ring()?, dozing) {
+            match (self.read_ring()?, pausing) {
                 (RingRead::Found(batch), _) => {
-                    if let Some(doze) = &mut self.doze {
-                        doze.note_batch(batch.events.iter().map(|event| &**event));
+                    if let Some(pause) = &mut self.pause {
+                        pause.note_batch(batch.events.iter().map(|event| &**event));
                     }
                     return Ok(batch);
                 }
-                (RingRead::Idle, Some(dozing)) => dozing.await,
+                (RingRead::Idle, Some(pausing)) => pausing.await,
                 (RingRead::Idle, None) => {
-                    if let Some(doze) = &mut self.doze {
-                        doze.end();
+                    if let Some(pause) = &mut self.pause {
+                        pause.end();
                     }
                     woken.await;
                 }
@@ -636,15 +636,15 @@ mod tests {
         assert_eq!(revisions(&watch.next().await.expect("not lagging")), [first, second]);
     }
 
-    /// After two batches without an urgent event, only an urgent event or the end of the doze wakes a watcher. It misses
+    /// After two batches without an urgent event, only an urgent event or the end of the pause wakes a watcher. It misses
     /// nothing.
     #[cfg(not(simulated))]
     #[tokio::test(start_paused = true)]
-    async fn a_dozing_watch_is_woken_only_by_urgent_events() {
+    async fn a_paused_watch_is_woken_only_by_urgent_events() {
         for is_urgent_sent in [true, false] {
             let mut busy = TestHub::new();
             let mut watch = busy.hub.watch(KeyPrefix::cluster("default").expect("valid"), Revision::new(busy.at));
-            watch.allow_dozing(|event| event.key.parts().resource == "pods");
+            watch.allow_pauses(|event| event.key.parts().resource == "pods");
             for _ in 0..2 {
                 let mut next = std::pin::pin!(watch.next());
                 assert!(futures::poll!(&mut next).is_pending());
