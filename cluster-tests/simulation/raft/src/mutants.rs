@@ -185,9 +185,9 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "duplicate on resume",
         "state/hub.rs",
-        "EventStream { hub: Arc::clone(self), slot, filter, position: from, start_checked: false }",
+        "EventStream { hub: Arc::clone(self), slot, filter, position: from, start_checked: false, pause: None }",
         "let position = Revision::new(from.get().saturating_sub(1));
-         EventStream { hub: Arc::clone(self), slot, filter, position, start_checked: false }",
+         EventStream { hub: Arc::clone(self), slot, filter, position, start_checked: false, pause: None }",
     ),
     mutant(
         "one transaction split in two deliveries",
