@@ -10,9 +10,10 @@ use anyhow::Context;
 use quilt_kube_api::control_plane::PemPair;
 use quilt_raft::until_next_check;
 use reqwest::Url;
-use tokio_rustls::TlsAcceptor;
+use rustls::server::NoClientAuth;
 
 use crate::identity::names;
+use crate::tls::acceptor::Acceptor;
 use crate::tls::live::LiveCertificate;
 use crate::tls::{files, validity};
 
@@ -39,7 +40,7 @@ pub struct UiFlags {
 pub struct UiPort {
     pub listen: SocketAddr,
     pub origins: Vec<String>,
-    pub acceptor: TlsAcceptor,
+    pub acceptor: Acceptor,
     /// The paths of the certificate and of its key.
     paths: [PathBuf; 2],
     certificate: Arc<LiveCertificate>,
@@ -61,11 +62,8 @@ impl UiFlags {
         }
         anyhow::ensure!(!origins.is_empty(), "--ui-cert names no single host: set --ui-url https://HOST:PORT");
 
-        let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_tls::crypto_provider()));
-        let config = config.with_safe_default_protocol_versions()?.with_no_client_auth();
-        let mut config = config.with_cert_resolver(Arc::<LiveCertificate>::clone(&certificate));
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(Some(UiPort { listen, origins, acceptor: Arc::new(config).into(), paths, certificate }))
+        let acceptor = Acceptor::new(Arc::<LiveCertificate>::clone(&certificate), Arc::new(NoClientAuth));
+        Ok(Some(UiPort { listen, origins, acceptor, paths, certificate }))
     }
 }
 

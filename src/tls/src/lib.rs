@@ -16,7 +16,7 @@ use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, Signatur
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the one library of cryptography here")]
 pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
     use rustls::crypto::ring::{default_provider, kx_group};
-    // X25519 comes first, as in Go and OpenSSL. rustls would choose P-384, which takes milliseconds for a handshake.
+    // A client sends a key for the first group: X25519, as in Go and OpenSSL. A server of rustls ignores this order.
     let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
     rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }

@@ -22,13 +22,13 @@ use quilt_kube_api::control_plane::{Authorities, PemPair};
 use quilt_proto::ReplicaId;
 use rustls::server::ResolvesServerCert;
 use serde::{Deserialize, Serialize};
-use tokio_rustls::TlsAcceptor;
 
 use self::first_start::FirstObjects;
 use self::names::Wanted;
 use self::renewal::Source;
 use self::root_key::KeyFile;
 use crate::http::{certificates, private_key};
+use crate::tls::acceptor::Acceptor;
 use crate::tls::any_client::AnyClient;
 use crate::tls::authority::{Authority, Subject};
 use crate::tls::files::{self, ReplicaFiles};
@@ -246,10 +246,6 @@ fn peer_identity(pair: &PemPair, authority: &str) -> anyhow::Result<quilt_raft::
 }
 
 /// Builds the TLS acceptor of the API listener. Client certificates are optional.
-pub fn acceptor(certificate: Arc<dyn ResolvesServerCert>) -> TlsAcceptor {
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_tls::crypto_provider()));
-    let config = config.with_safe_default_protocol_versions().expect("ring supports TLS 1.2 and 1.3");
-    let mut config = config.with_client_cert_verifier(Arc::new(AnyClient)).with_cert_resolver(certificate);
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    TlsAcceptor::from(Arc::new(config))
+pub fn acceptor(certificate: Arc<dyn ResolvesServerCert>) -> Acceptor {
+    Acceptor::new(certificate, Arc::new(AnyClient))
 }

@@ -1,6 +1,7 @@
 //! The X.509 certificates of the control plane: issuing them ([`authority`]), inspecting them ([`validity`]), their
-//! [`files`], and their use in TLS ([`live`], [`sni`]).
+//! [`files`], and their use in TLS ([`acceptor`], [`live`], [`sni`]).
 
+pub mod acceptor;
 pub(crate) mod any_client;
 pub mod authority;
 pub mod files;

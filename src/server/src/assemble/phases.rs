@@ -12,6 +12,7 @@ use quilt_host::identity::renewal::Renewal;
 use quilt_host::identity::{ReplicaIdentity, first_start, names, root_key, stand_in};
 use quilt_host::options::{KvApi, Options, Start};
 use quilt_host::signals::termination;
+use quilt_host::tls::acceptor::Acceptor;
 use quilt_host::tls::files::{self, ReplicaFiles};
 use quilt_host::tls::sni::{ApiCertificates, SniCertificates};
 use quilt_host::{identity, machine};
@@ -27,7 +28,6 @@ use quilt_storage::{Home, Identity, LogEngine};
 use rustls::client::ResolvesClientCert;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio_rustls::TlsAcceptor;
 
 use super::ports::{self, ApiListeners};
 use super::tasks::Tasks;
@@ -410,7 +410,7 @@ fn start_services(
     api: &Arc<Api>,
     home: &Home,
     workers: Workers,
-    acceptor: TlsAcceptor,
+    acceptor: Acceptor,
 ) -> Services {
     let volumes: Arc<dyn quilt_api::BackupStore> = VolumeStore::new(api, home.dir());
     tasks.spawn(|stop| quilt_api::sweep_backups(Arc::clone(api), Arc::clone(&volumes), stop));
@@ -440,7 +440,7 @@ fn start_services(
 fn start_listeners(
     tasks: &mut Tasks,
     listeners: ApiListeners,
-    acceptor: TlsAcceptor,
+    acceptor: Acceptor,
     services: Services,
     limits: ConnectionLimits,
     floating: Arc<FloatingAddress>,

@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quilt_api_types::operators::Vip;
+use quilt_host::tls::acceptor::Acceptor;
 use quilt_kube_api::Api;
 use quilt_kube_api::control_plane::Roster;
 use quilt_proto::leader_service::LeaderRequest;
 use quilt_raft::{Consistency, Leadership};
 use serde::{Deserialize, Serialize};
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use self::candidate::Candidate;
@@ -41,7 +41,7 @@ const PROBES: u32 = 2;
 /// What a listener on the floating address serves.
 #[derive(Clone)]
 pub(crate) struct Serving {
-    pub(crate) tls: TlsAcceptor,
+    pub(crate) tls: Acceptor,
     pub(crate) services: Services,
     pub(crate) connections: Arc<Connections>,
 }

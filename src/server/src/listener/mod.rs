@@ -22,12 +22,12 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
+use quilt_host::tls::acceptor::Acceptor;
 use quilt_kube_api::{Abandoned, HEADER_BYTES_MAX, PeerCertificate, Server};
 use quilt_raft::Replica;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
 use self::cork::Cork;
@@ -105,7 +105,7 @@ impl Services {
 /// Serves until `stop` becomes true, over TLS if `tls` is given.
 pub(crate) async fn serve(
     listener: TcpListener,
-    tls: Option<TlsAcceptor>,
+    tls: Option<Acceptor>,
     services: Services,
     connections: Arc<Connections>,
     mut stop: watch::Receiver<bool>,
@@ -236,7 +236,7 @@ impl Passthrough {
 
 async fn serve_tls<S>(
     builder: &Builder<TokioExecutor>,
-    acceptor: TlsAcceptor,
+    acceptor: Acceptor,
     stream: S,
     services: Services,
     address: SocketAddr,
