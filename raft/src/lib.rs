@@ -52,6 +52,8 @@ pub use base::error::{
     AdminError, AskError, OpenError, OverBudget, ProposeError, ReadError, SilentVoter, StopReason, UnsafeChange,
     WatchError,
 };
+#[cfg(not(simulated))]
+pub use base::host::build_api_runtime;
 pub use base::host::until_next_check;
 pub use base::leader_id::LeaderId;
 pub use base::settings::Timing;

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::{AbortHandle, abortable, pending};
 use openraft::async_runtime::Select4;
 use openraft::type_config::TypeConfigExt;
@@ -446,13 +447,14 @@ impl<M: Send + 'static> ClusterRunners<M> {
         let (messages, incoming_messages) = mpsc::channel(self.messages_max);
         let (run_requests, incoming_requests) = mpsc::channel(RUN_REQUESTS_MAX);
         let inbox = RunnerInbox {
-            holder,
+            holder: holder.clone(),
             record: record_changes,
             messages: incoming_messages,
             run_requests: RunRequests::new(incoming_requests),
             cache_size: CacheSize::new(&self.memory, cluster),
         };
 
+        let pools = common.replica.runner_pools();
         let common = Arc::clone(common);
         let wanted = Arc::new(Notify::new());
         let leader = self.leader.subscribe();
@@ -460,7 +462,7 @@ impl<M: Send + 'static> ClusterRunners<M> {
         let task =
             Task { common, cluster: cluster.to_owned(), wanted: Arc::clone(&wanted), leader, check_due, preload };
         let (work, task) = abortable(task.run(inbox, cause));
-        TypeConfig::spawn(work);
+        pools.spawn(&holder, work.map(drop));
         running.insert(cluster.to_owned(), RunnerHandle { record, messages, run_requests, wanted, task });
     }
 }

@@ -15,7 +15,7 @@ use futures::future::{Either, select};
 use openraft::type_config::TypeConfigExt;
 use prometheus_client::metrics::gauge::Gauge;
 use quilt_proto::{KeyPrefix, Revision};
-use quilt_shares::Claim;
+use quilt_shares::Holder;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::preload::{self, PendingPreload};
@@ -28,7 +28,7 @@ use crate::replica::Replica;
 use crate::state::hub::EventStream;
 use crate::state::view::Consistency;
 
-/// A follower collects changes for this long before it updates an index, so that not every write wakes the runners.
+/// A follower collects changes for about this long before it updates an index, so that not every write wakes the runners.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
 /// A check needs a permit, of which there are only a few. A cluster keeps its permit for at most this long, so that a
 /// slow check does not hold up the checks of other clusters.
@@ -44,12 +44,47 @@ pub(super) struct Common<R: ClusterRunner> {
     new: NewRunner<R>,
     /// The number of runners that exist.
     count: Gauge,
+    /// The runtime that all tenants share, which no step of a runner blocks.
+    shared: host::Handle,
+}
+
+/// A cluster's permit to run its check. It ends when this is dropped, or after [`CHECK_TURN`].
+struct CheckPermit {
+    _held: oneshot::Sender<()>,
 }
 
 impl<R: ClusterRunner> Common<R> {
     pub(super) fn new(replica: Replica, runners: &ClusterRunners<R::Message>, new: NewRunner<R>) -> Self {
         let count = runners.memory.runners.get_or_create_owned(&[("index", runners.name)]);
-        Self { replica, name: runners.name, idle_after: runners.idle_after, new, count }
+        Self {
+            replica,
+            name: runners.name,
+            idle_after: runners.idle_after,
+            new,
+            count,
+            shared: host::Handle::current(),
+        }
+    }
+
+    /// Waits for a permit. Returns `None` if the runtime has ended.
+    async fn take_check_permit(&self, holder: Holder) -> Option<CheckPermit> {
+        let checks = Arc::clone(&self.replica.runner_pools().checks);
+        let (mut grant, granted) = oneshot::channel();
+
+        // A separate task takes and releases the claim. A step of this tenant can take minutes, during which the cluster's
+        // task would notice neither the claim nor the timeout.
+        self.shared.spawn(async move {
+            let _claim = match select(pin!(checks.take(&holder, 1)), pin!(grant.closed())).await {
+                Either::Left((claim, _)) => claim,
+                Either::Right(_) => return,
+            };
+            let (held, ended) = oneshot::channel();
+            if grant.send(CheckPermit { _held: held }).is_ok() {
+                let _either_way = TypeConfig::timeout(CHECK_TURN, ended).await;
+            }
+        });
+
+        granted.await.ok()
     }
 
     /// Logs why a runner, or the watch of the clusters, is restarted. The lack of a leader is logged only at debug
@@ -82,7 +117,7 @@ pub(super) struct Wake {
     /// `None` for the newest revision.
     pub(super) from: Option<Revision>,
     /// The permit for a check; `None` for any other cause.
-    claim: Option<Claim>,
+    permit: Option<CheckPermit>,
 }
 
 pub(super) struct Task<R: ClusterRunner> {
@@ -100,7 +135,7 @@ impl<R: ClusterRunner> Task<R> {
     pub(super) async fn run(mut self, mut inbox: RunnerInbox<R::Message>, cause: Cause) {
         let Ok(prefix) = KeyPrefix::cluster(&self.cluster) else { return };
 
-        let mut wake = Wake { cause, from: None, claim: None };
+        let mut wake = Wake { cause, from: None, permit: None };
         if cause == Cause::Preload {
             wake = Box::pin(self.wait_for_first_load(&mut inbox, prefix)).await;
         }
@@ -110,9 +145,10 @@ impl<R: ClusterRunner> Task<R> {
         loop {
             // Runner and future are boxed, so that the task of an idle cluster is small.
             let mut runner = Box::new((self.common.new)(&self.cluster, inbox));
-            let check = wake.claim.take();
+            let permit = wake.permit.take();
             let serving = Box::pin(self.serve(&mut runner, &wake));
-            let served = Box::pin(hold_for_a_turn(check, replica.runner_pools().share_threads(&holder, serving))).await;
+            let served = Box::pin(replica.runner_pools().share_threads(&holder, serving)).await;
+            drop(permit);
 
             inbox = runner.into_inbox();
             inbox.cache_size.clear();
@@ -138,10 +174,11 @@ impl<R: ClusterRunner> Task<R> {
         let (Cause::Check, Some(from)) = (wake.cause, wake.from) else { return wake };
 
         let examining = Box::pin(async { preload::is_needed::<R>(&replica.own_view(), &self.cluster) });
-        let examining = replica.runner_pools().share_threads(&inbox.holder, examining);
+        let is_needed = replica.runner_pools().share_threads(&inbox.holder, examining).await;
+        drop(wake.permit);
         // If the cluster cannot be read, the load fails too, and reports the error.
-        if hold_for_a_turn(wake.claim, examining).await.unwrap_or(true) {
-            return Wake { cause: Cause::Preload, from: Some(from), claim: None };
+        if is_needed.unwrap_or(true) {
+            return Wake { cause: Cause::Preload, from: Some(from), permit: None };
         }
 
         self.preload = None;
@@ -166,15 +203,15 @@ impl<R: ClusterRunner> Task<R> {
                 let changed = select(pin!(check_due.changed()), pin!(inbox.record.changed())).await.factor_first().0;
                 is_check_due = changed.is_err() || leader.borrow().is_some();
             }
-            Some(Box::pin(common.replica.runner_pools().checks.take(&inbox.holder, 1)).await)
+            common.take_check_permit(inbox.holder.clone()).await
         });
 
-        let (cause, claim) = match select(pin!(changed), select(pin!(wanted.notified()), check)).await {
-            Either::Left((from, _)) => return Wake { cause: Cause::Change, from, claim: None },
+        let (cause, permit) = match select(pin!(changed), select(pin!(wanted.notified()), check)).await {
+            Either::Left((from, _)) => return Wake { cause: Cause::Change, from, permit: None },
             Either::Right((Either::Left(_), _)) => (Cause::Change, None),
-            Either::Right((Either::Right((claim, _)), _)) => (Cause::Check, claim),
+            Either::Right((Either::Right((permit, _)), _)) => (Cause::Check, permit),
         };
-        Wake { cause, from: Some(events.position()), claim }
+        Wake { cause, from: Some(events.position()), permit }
     }
 
     /// Loads the index, and keeps it until the cluster is idle. Returns the watch of the cluster's later changes.
@@ -302,26 +339,10 @@ async fn wait_for_change<R: ClusterRunner>(events: &mut EventStream) -> Option<R
     }
 }
 
-/// Runs `work`. Releases `claim`, this cluster's permit to run its check, when `work` completes or after
-/// [`CHECK_TURN`].
-async fn hold_for_a_turn<T: Send>(claim: Option<Claim>, work: impl Future<Output = T> + Send) -> T {
-    // A separate task holds and releases the claim, because a single poll of `work` can take minutes, during which this
-    // task could not notice the timeout.
-    let (_working, ended) = oneshot::channel::<()>();
-    if let Some(claim) = claim {
-        TypeConfig::spawn(async move {
-            let _either_way = TypeConfig::timeout(CHECK_TURN, ended).await;
-            drop(claim);
-        });
-    }
-
-    work.await
-}
-
-/// Applies changes after each pause, for as long as they come.
+/// Applies changes after each pause, for as long as they come. The pauses of all runners end together.
 async fn follow_with_pauses(runner: &mut impl ClusterRunner, changes: &mut Changes) -> Result<(), WatchError> {
     loop {
-        TypeConfig::sleep(FOLLOW_PAUSE).await;
+        TypeConfig::sleep(host::until_next_check(FOLLOW_PAUSE)).await;
         if changes.catch_up(runner, changes.head()).await? == 0 || changes.is_idle() {
             return Ok(());
         }

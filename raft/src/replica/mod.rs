@@ -65,7 +65,7 @@ use crate::apply::retention::Retention;
 use crate::apply::state_machine::Raft;
 use crate::base::duration::millis;
 use crate::base::error::{AskError, OpenError, ProposeError, ReadError, StopReason};
-use crate::base::host::{Handle, JoinHandle, Threads, watch};
+use crate::base::host::{Handle, JoinHandle, Threads, wait_for_raft, watch};
 use crate::base::leader_id::LeaderId;
 use crate::base::stopwatch::Stage;
 use crate::base::types::TypeConfig;
@@ -293,7 +293,8 @@ impl Replica {
         let timeout_ms = millis(left).saturating_add(EXPIRY_MARGIN_MS);
         let expires_at_ms = self.inner.clock.now_ms().saturating_add(timeout_ms);
         let stopwatch = stage.as_ref().map(|stage| stage.0.clone());
-        let answer = self.inner.requests.begin(session, txn, expires_at_ms, left, fence, stopwatch)?.await;
+        let answer = self.inner.requests.begin(session, txn, expires_at_ms, left, fence, stopwatch)?;
+        let answer = wait_for_raft(answer).await;
         self.inner.applied.statistics.commit.observe_since(began);
 
         match answer {

@@ -14,7 +14,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::apply::state_machine::Raft;
 use crate::base::error::ReadError;
-use crate::base::host::watch;
+use crate::base::host::{wait_for_raft, watch};
 use crate::base::settings::LEASE_MAX;
 use crate::base::types::TypeConfig;
 use crate::request::destination::{Destination, unless_changed};
@@ -70,7 +70,7 @@ impl ReadIndex {
             let reached = applied.wait_for(|mark| mark.index >= index).await.map(drop);
             reached.map_err(|_| ReadError::Stopped)
         };
-        match TypeConfig::timeout(deadline, wait).await {
+        match TypeConfig::timeout(deadline, wait_for_raft(std::pin::pin!(wait))).await {
             Ok(result) => result?,
             Err(_) => return Err(ReadError::NoLeader),
         }

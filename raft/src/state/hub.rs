@@ -421,7 +421,7 @@ impl EventStream {
                     if let Some(pause) = &mut self.pause {
                         pause.end();
                     }
-                    woken.await;
+                    host::wait_for_raft(woken).await;
                 }
                 (RingRead::Behind, _) => {
                     if let Some(batch) = self.read_history()? {

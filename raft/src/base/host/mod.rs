@@ -3,6 +3,8 @@
 //! In the product these are tokio and the operating system. The simulation ([decision 22](../../../../docs/decisions))
 //! models them and compiles the rest of this crate unchanged.
 
+#[cfg(not(simulated))]
+mod io_waker;
 #[cfg(simulated)]
 pub(crate) mod modelled;
 #[cfg(not(simulated))]
@@ -10,11 +12,16 @@ mod real;
 #[cfg(not(simulated))]
 mod threads;
 
+#[cfg(not(simulated))]
+pub use io_waker::build_api_runtime;
+#[cfg(not(simulated))]
+pub(crate) use io_waker::wait_for_raft;
 #[cfg(simulated)]
 pub use modelled::until_next_check;
 #[cfg(simulated)]
 pub(crate) use modelled::{
-    Handle, JoinHandle, Runtime, Threads, blocking, random_u64, waited_for_cpu, wall_ms, watch, yield_now,
+    Handle, JoinHandle, Runtime, Threads, blocking, random_u64, wait_for_raft, waited_for_cpu, wall_ms, watch,
+    yield_now,
 };
 #[cfg(not(simulated))]
 pub use real::until_next_check;

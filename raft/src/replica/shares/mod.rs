@@ -34,6 +34,13 @@ impl Replica {
         self.find_holder(str::from_utf8(cluster).unwrap_or_default())
     }
 
+    /// Runs controllers and scheduler of the built-in tenant on a runtime that does nothing else, which saves moving each
+    /// of their steps to another thread. Call this before they start.
+    #[cfg(not(simulated))]
+    pub fn set_built_in_runtime(&self, runtime: &tokio::runtime::Handle) {
+        self.inner.runner_pools.set_built_in_runtime(runtime);
+    }
+
     #[cfg(not(simulated))]
     pub(crate) fn runner_pools(&self) -> &runner_pools::RunnerPools {
         &self.inner.runner_pools

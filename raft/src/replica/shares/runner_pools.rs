@@ -6,14 +6,16 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
+use openraft::type_config::TypeConfigExt;
+use quilt_proto::ClusterId;
 use quilt_shares::{Holder, Pool, PoolSpec, Pools, Size, Unit};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::base::host;
+use crate::base::types::TypeConfig;
 
 pub const CONTROLLER_THREADS: PoolSpec = PoolSpec {
     name: "controller_threads",
@@ -51,8 +53,8 @@ pub(crate) const RESYNC_STEPS: PoolSpec = PoolSpec {
 
 pub(crate) struct RunnerPools {
     threads: Arc<Pool>,
-    first_tenant: OnceLock<Holder>,
-    has_several_tenants: AtomicBool,
+    /// The tenant of the built-in cluster, and the runtime that it has to itself.
+    built_in: OnceLock<(Holder, Handle)>,
     pub(crate) checks: Arc<Pool>,
     pub(crate) preload_steps: Arc<Pool>,
     pub(crate) resync_steps: Arc<Pool>,
@@ -66,20 +68,31 @@ impl RunnerPools {
 
         Self {
             threads: pools.open(threads),
-            first_tenant: OnceLock::new(),
-            has_several_tenants: AtomicBool::new(false),
+            built_in: OnceLock::new(),
             checks: pools.open(CLUSTER_CHECKS),
             preload_steps: pools.open(PoolSpec { size: threads.size, ..PRELOAD_STEPS }),
             resync_steps: pools.open(RESYNC_STEPS),
         }
     }
 
-    /// Runs `work`, with a claim on a thread for each poll. No claim is held while `work` waits for anything else.
-    pub(crate) async fn share_threads<F: Future>(&self, holder: &Holder, mut work: Pin<Box<F>>) -> F::Output {
-        if holder.is_tenant() && self.first_tenant.get_or_init(|| holder.clone()) != holder {
-            self.has_several_tenants.store(true, Ordering::Relaxed);
-        }
+    /// Gives the built-in tenant a runtime of its own. Only the first call has an effect.
+    pub(super) fn set_built_in_runtime(&self, runtime: &Handle) {
+        self.built_in.get_or_init(|| (Holder::tenant(ClusterId::built_in().as_str()), runtime.clone()));
+    }
 
+    fn find_own_runtime(&self, holder: &Holder) -> Option<&Handle> {
+        self.built_in.get().filter(|(built_in, _)| built_in == holder).map(|(_, runtime)| runtime)
+    }
+
+    /// Starts the task of a cluster on the runtime of its tenant, or else on that of the caller.
+    pub(crate) fn spawn(&self, holder: &Holder, task: impl Future<Output = ()> + Send + 'static) {
+        let _entered = self.find_own_runtime(holder).map(Handle::enter);
+        TypeConfig::spawn(task);
+    }
+
+    /// Runs `work`, with a claim on a thread for each poll. No claim is held while `work` waits for anything else. The
+    /// calling task must come from [`RunnerPools::spawn`].
+    pub(crate) async fn share_threads<F: Future>(&self, holder: &Holder, mut work: Pin<Box<F>>) -> F::Output {
         loop {
             let claim = self.threads.take(holder, 1).await;
             // Yield while holding the claim, so that the claim counts while this task waits in tokio's queue of
@@ -87,7 +100,7 @@ impl RunnerPools {
             // would limit nothing. Yielding also lets the runtime see timers and the tasks that other threads have
             // woken.
             host::yield_now().await;
-            let polled = poll_fn(|context| Poll::Ready(self.run_step(|| work.as_mut().poll(context)))).await;
+            let polled = poll_fn(|context| Poll::Ready(self.run_step(holder, || work.as_mut().poll(context)))).await;
             if let Poll::Ready(output) = polled {
                 return output;
             }
@@ -99,12 +112,9 @@ impl RunnerPools {
     }
 
     /// Runs one poll. A tenant can make one reconcile take minutes, so the tasks of other tenants are moved to another
-    /// thread meanwhile.
-    ///
-    /// While there is only one tenant, the tasks are not moved, to save the cost of moving them. The runtime must
-    /// therefore have one thread more than a tenant can use, for the next tenant.
-    fn run_step<T>(&self, step: impl FnOnce() -> T) -> T {
-        let is_shared = self.has_several_tenants.load(Ordering::Relaxed);
+    /// thread meanwhile. A runtime of the tenant's own has no such tasks.
+    fn run_step<T>(&self, holder: &Holder, step: impl FnOnce() -> T) -> T {
+        let is_shared = self.find_own_runtime(holder).is_none();
         if is_shared && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
             return tokio::task::block_in_place(step);
         }
@@ -116,20 +126,25 @@ impl RunnerPools {
 mod tests {
     use super::*;
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_step_that_does_not_end_delays_no_other_tenant() {
+        let own = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().expect("a runtime");
         let pools = Arc::new(RunnerPools::open(&Pools::default()));
+        pools.set_built_in_runtime(own.handle());
         let run = |tenant: &'static str, step: Box<dyn FnOnce() + Send>| {
-            let pools = Arc::clone(&pools);
-            let work = Box::pin(async { step() });
-            Handle::current().spawn(async move { pools.share_threads(&Holder::tenant(tenant), work).await })
+            let shared = Arc::clone(&pools);
+            let (finish, finished) = tokio::sync::oneshot::channel();
+            pools.spawn(&Holder::tenant(tenant), async move {
+                shared.share_threads(&Holder::tenant(tenant), Box::pin(async { step() })).await;
+                finish.send(()).expect("awaited");
+            });
+            finished
         };
 
         // Three tenants each start a step that blocks; without `block_in_place` these steps would occupy all threads.
-        // When the first step starts, its tenant is still the only one.
         let mut releases = Vec::new();
         let mut rude = Vec::new();
-        for tenant in ["first", "second", "third"] {
+        for tenant in ["default", "second", "third"] {
             let (begin, begun) = tokio::sync::oneshot::channel();
             let (release, released) = std::sync::mpsc::channel();
             let endless = move || {
@@ -146,5 +161,6 @@ mod tests {
             release.send(()).expect("awaited");
         }
         futures::future::try_join_all(rude).await.expect("released");
+        own.shutdown_background();
     }
 }

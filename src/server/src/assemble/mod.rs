@@ -19,10 +19,11 @@ use std::time::Duration;
 
 use quilt_host::machine;
 use quilt_host::options::Options;
-use quilt_raft::{CONTROLLER_THREADS, OpenError};
+use quilt_raft::{CONTROLLER_THREADS, OpenError, build_api_runtime};
 use quilt_storage::{Home, HomeError};
-use tokio::runtime::{Handle, Runtime};
+use tokio::runtime::{Builder, Runtime};
 
+use self::phases::Runtimes;
 use crate::connections::ConnectionLimits;
 
 /// How many *repairs* (restarts after corrupt data was found) in a row are tried before the disk is considered broken.
@@ -45,29 +46,28 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let connections = ConnectionLimits::with_resources(machine::raise_open_files(), memory::limit_bytes(options));
     // The API parses long requests on the blocking threads of this runtime. Controllers use these threads too, because
     // the objects that they read can be as large as such a request.
-    let parsers = tokio::runtime::Builder::new_current_thread().thread_name("parse").build()?;
+    let parsers = Builder::new_current_thread().thread_name("parse").build()?;
     let controllers = start_controller_threads()?;
+    let built_in = start_controller_threads()?;
 
-    let result = serve_with_repairs(options, parsers.handle(), controllers.handle(), connections);
+    let runtimes =
+        Runtimes { parsers: parsers.handle(), controllers: controllers.handle(), built_in: built_in.handle() };
+    let result = serve_with_repairs(options, runtimes, connections);
 
     // Shut the runtimes down with a timeout. Dropping them would wait for a running reconcile, which can take minutes.
-    controllers.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    parsers.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    for runtime in [built_in, controllers, parsers] {
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    }
     result
 }
 
-fn serve_with_repairs(
-    options: &Options,
-    parsers: &Handle,
-    controllers: &Handle,
-    connections: ConnectionLimits,
-) -> anyhow::Result<()> {
+fn serve_with_repairs(options: &Options, runtimes: Runtimes<'_>, connections: ConnectionLimits) -> anyhow::Result<()> {
     let mut repairs = 0;
     let mut restarted: Option<std::time::Instant> = None;
     loop {
         let started = std::time::Instant::now();
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("api").build()?;
-        let result = runtime.block_on(phases::serve(options, parsers, controllers, connections));
+        let runtime = build_api_runtime(Builder::new_multi_thread().enable_all().thread_name("api"))?;
+        let result = runtime.block_on(phases::serve(options, runtimes, connections));
         runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
 
         if started.elapsed() > REPAIR_HOLDS_AFTER {
@@ -96,13 +96,12 @@ fn is_refused(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| cause.downcast_ref().is_some_and(refusal) || cause.is::<HomeError>())
 }
 
-/// Starts the runtime of the controllers, with a thread for every two CPUs and one extra thread. One tenant's
-/// controllers can use half of the CPUs, which leaves the other half for serving connections. The extra thread is
-/// always left for other tenants.
+/// Starts a runtime for controllers, with a thread for every two CPUs. One tenant's controllers can use half of the CPUs,
+/// which leaves the other half for serving connections.
 fn start_controller_threads() -> std::io::Result<Runtime> {
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let threads = cpus.div_ceil(2) + 1;
-    tokio::runtime::Builder::new_multi_thread()
+    let threads = cpus.div_ceil(2);
+    Builder::new_multi_thread()
         .worker_threads(threads)
         // Without a limit, a busy host would start threads for short tasks faster than the threads begin to run.
         .max_blocking_threads(threads + CONTROLLER_THREADS.size.total)

@@ -50,14 +50,19 @@ const BOOTSTRAP_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a stopping leader waits for another replica to take over.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the replica until a signal or a rolling restart stops it, or until it fails. `parsers` and `reconcilers` are
-/// the runtimes for parsing large objects and for the controllers.
-pub(super) async fn serve(
-    options: &Options,
-    parsers: &Handle,
-    reconcilers: &Handle,
-    limits: ConnectionLimits,
-) -> anyhow::Result<()> {
+/// The runtimes beside that of the API.
+#[derive(Clone, Copy)]
+pub(super) struct Runtimes<'a> {
+    /// Parses large objects.
+    pub(super) parsers: &'a Handle,
+    /// Runs controllers and scheduler.
+    pub(super) controllers: &'a Handle,
+    /// Runs those of the built-in tenant.
+    pub(super) built_in: &'a Handle,
+}
+
+/// Runs the replica until a signal or a rolling restart stops it, or until it fails.
+pub(super) async fn serve(options: &Options, runtimes: Runtimes<'_>, limits: ConnectionLimits) -> anyhow::Result<()> {
     let identity = load_identity(options)?;
     let sni = open_sni_certificates(options)?;
     let audit_log = options.audit.as_ref().map(AuditLog::new).transpose()?;
@@ -100,8 +105,8 @@ pub(super) async fn serve(
 
     let mut tasks = Tasks::default();
     let audit = audit_log.map(|log| start_audit(&mut tasks, log));
-    let api = Api::new(api_options(options, &renewal, parsers, audit), replica.clone());
-    start_controllers(&mut tasks, &api, &memory, reconcilers, renewal.has_own_certificate(), options.history_window);
+    let api = Api::new(api_options(options, &renewal, runtimes.parsers, audit), replica.clone());
+    start_controllers(&mut tasks, &api, &memory, runtimes, renewal.has_own_certificate(), options.history_window);
     drop(starting);
     let workers = start_workers(&mut tasks, options, &api, &home, hold, Arc::clone(&sni));
     let databases = start_database_monitor(&mut tasks, &api, &home, Arc::clone(&memory));
@@ -257,7 +262,7 @@ fn start_controllers(
     tasks: &mut Tasks,
     api: &Arc<Api>,
     memory: &Arc<ClusterMemory>,
-    threads: &Handle,
+    runtimes: Runtimes<'_>,
     has_own_certificate: bool,
     history_window: Duration,
 ) {
@@ -299,8 +304,9 @@ fn start_controllers(
         async move { binder.schedule_now(&cluster).await }
     });
 
+    api.replica.set_built_in_runtime(runtimes.built_in);
     // While this guard lives, tasks are spawned on the runtime of the controllers.
-    let _on_their_threads = threads.enter();
+    let _on_their_threads = runtimes.controllers.enter();
     tasks.spawn(|stop| controllers.run(stop));
     tasks.spawn(|stop| scheduler.run(stop));
 }

@@ -24,6 +24,11 @@ pub const fn until_next_check(interval: std::time::Duration) -> std::time::Durat
     interval
 }
 
+/// Returns `future`: a simulated host has no workers to wake.
+pub(crate) const fn wait_for_raft<F: Future + Unpin>(future: F) -> F {
+    future
+}
+
 /// Stands in for a replica's threads: here they are the tasks of the replica's host, and end when that host is killed.
 pub(crate) struct Threads {
     host: Host,
