@@ -237,15 +237,20 @@ impl Shim {
                 Tail::Dropped => durable_length,
                 Tail::Torn => rng.within(durable_length..length + 1),
             };
-            if tail == Tail::Torn && kept > durable_length + SECTOR && rng.percent(50) {
-                let sector = rng.within(durable_length.div_ceil(SECTOR)..kept / SECTOR);
-                if sector * SECTOR >= durable_length && (sector + 1) * SECTOR <= kept {
-                    file.write_all_at(&[0; SECTOR as usize], sector * SECTOR)?;
-                    dropped.sectors += 1;
-                }
+            // A file that was extended with zeros keeps its length. It can also lose the new part of its last synced sector.
+            let is_extended = metadata.len() > length + SECTOR;
+            let first = if is_extended { durable_length / SECTOR } else { durable_length.div_ceil(SECTOR) };
+            if first < kept / SECTOR && rng.percent(50) {
+                let sector = rng.within(first..kept / SECTOR);
+                let lost = durable_length.max(sector * SECTOR)..(sector + 1) * SECTOR;
+                file.write_all_at(&vec![0; usize::try_from(lost.end - lost.start)?], lost.start)?;
+                dropped.sectors += 1;
             }
 
             file.set_len(kept).with_context(|| format!("{} cannot be cut", path.display()))?;
+            if is_extended {
+                file.set_len(metadata.len())?;
+            }
             dropped.files += 1;
             dropped.bytes += length - kept;
         }

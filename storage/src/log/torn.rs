@@ -2,7 +2,8 @@
 //!
 //! A power failure may keep some sectors of the last write and lose others, which leaves a record with a wrong
 //! checksum. That write was never acknowledged, and nothing follows it, so it can be removed. A damaged record that is
-//! followed by intact ones was acknowledged: that is corruption, and entries are lost.
+//! followed by intact ones was acknowledged: that is corruption, and entries are lost. The exception are *marks*, the
+//! small records that are not synced by themselves: they share the fate of the write after them.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -82,12 +83,32 @@ pub(crate) fn inspect(dir: &Path) -> io::Result<Tail> {
 /// Classifies the end of one file in the format of a write-ahead log.
 fn classify_tail(file: PathBuf, content: &[u8]) -> Tail {
     let Some(end) = first_damaged_offset(content) else { return Tail::Whole };
-    let has_later_record = has_record_start(content.get(end + 1..).unwrap_or_default(), end + 1);
-    if has_later_record || !looks_torn(content, end) {
+    let is_torn = if lacks_first_sector(content, end) {
+        !has_record_start(content, end + MARKS_BYTES_MAX)
+    } else {
+        !has_record_start(content, end + 1) && looks_torn(content, end)
+    };
+    if !is_torn {
         return Tail::Damaged { file, at: end as u64 };
     }
 
-    Tail::Torn(Cut { file, end: end as u64, removed_bytes: (content.len() - end) as u64 })
+    Tail::Torn(Cut { file, end: end as u64, removed_bytes: (count_written(content) - end) as u64 })
+}
+
+/// Returns the length without the zeros at the end. Sectors that were never written read as zeros, and so does the space by
+/// which the file was extended.
+fn count_written(content: &[u8]) -> usize {
+    content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
+}
+
+/// Whether the sector in which the record at `from` begins is still as it was before that record: zeros from there on.
+fn lacks_first_sector(content: &[u8], from: usize) -> bool {
+    // The zeros that fill a block are no part of the record.
+    let left = BLOCK_BYTES - from % BLOCK_BYTES;
+    let at = if left < HEADER_BYTES { from + left } else { from };
+
+    let rest = content.get(at..(at + 1).next_multiple_of(SECTOR_BYTES));
+    rest.is_some_and(|rest| rest.iter().all(|byte| *byte == 0))
 }
 
 /// Finds damage in RocksDB's manifest, the list of files of a database, which has the format of a write-ahead log.
@@ -112,6 +133,8 @@ pub(crate) fn damaged_at(file: &Path, at: u64) -> String {
 const SECTOR_BYTES: usize = 512;
 /// A lost sector within a record contains at least one aligned piece of this size.
 const UNWRITTEN_BYTES: usize = SECTOR_BYTES / 2;
+/// The marks between two syncs take at most this much: a committed position and a few purges.
+const MARKS_BYTES_MAX: usize = 256;
 
 /// Whether a crash left the last record, at `from`, incomplete: it is cut short, or some of its sectors were never
 /// written. A record that is complete, but does not match its checksum, was changed later.
@@ -130,8 +153,7 @@ fn looks_torn(content: &[u8], from: usize) -> bool {
         }
     }
 
-    // Sectors that were never written read as zeros, and so does the space by which the file was extended.
-    let written = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let written = count_written(content);
     let rest = content.get(at..written).unwrap_or_default();
     let &[c0, c1, c2, c3, l0, l1, kind, ref payload @ ..] = rest else { return true };
 
@@ -223,16 +245,13 @@ fn first_damaged_offset(content: &[u8]) -> Option<usize> {
     content.get(whole..)?.iter().any(|byte| *byte != 0).then_some(whole)
 }
 
-/// Whether another record begins in `rest`, which is at `offset` in the file. Middle and last fragments do not count,
-/// because they belong to the damaged record.
-fn has_record_start(rest: &[u8], offset: usize) -> bool {
-    // Pad the front with zeros, so that each byte keeps its offset within its block.
-    let skipped = offset % BLOCK_BYTES;
-    let padded = [&vec![0; skipped], rest].concat();
-    (skipped..padded.len()).any(|at| {
+/// Whether a record begins at the offset `from` or later. Middle and last fragments do not count, because they belong to
+/// the damaged record.
+fn has_record_start(content: &[u8], from: usize) -> bool {
+    (from..content.len()).any(|at| {
         // Checking the kind first rules out most offsets with a single byte.
-        let kind = padded.get(at + HEADER_BYTES - 1).copied().unwrap_or(0);
-        matches!(kind, 1 | 2 | 5 | 6) && fragment(&padded, at).is_some()
+        let kind = content.get(at + HEADER_BYTES - 1).copied().unwrap_or(0);
+        matches!(kind, 1 | 2 | 5 | 6) && fragment(content, at).is_some()
     })
 }
 
@@ -378,5 +397,41 @@ mod tests {
         let mut one_byte_in_its_last_sector = Vec::new();
         add(&mut one_byte_in_its_last_sector, &[b'y'; SECTOR_BYTES + 1 - HEADER_BYTES]);
         assert!(matches!(classify(&one_byte_in_its_last_sector[..SECTOR_BYTES]), Tail::Torn(_)));
+    }
+
+    /// In an extended file, a power cut can keep any sector of what was written since the last sync.
+    #[test]
+    fn any_sectors_of_the_unsynced_records_may_be_lost() {
+        for (synced_bytes, marks) in (1..=SECTOR_BYTES).flat_map(|bytes| [(bytes, 0), (bytes, 1), (bytes, 3)]) {
+            let mut content = Vec::new();
+            add(&mut content, &vec![b'x'; synced_bytes]);
+            let synced = content.len();
+            (0..marks).for_each(|_| add(&mut content, &[b'm'; 45]));
+            add(&mut content, &[b'y'; 700]);
+
+            let lose = |content: &[u8], sectors: usize| {
+                let is_lost =
+                    |at: usize| at >= synced && (sectors >> (at / SECTOR_BYTES - synced / SECTOR_BYTES)) & 1 == 1;
+                let kept = content.iter().enumerate().map(|(at, byte)| if is_lost(at) { 0 } else { *byte });
+                kept.chain([0; 600]).collect::<Vec<u8>>()
+            };
+            for sectors in 1..8 {
+                let torn = lose(&content, sectors);
+                match classify_tail(PathBuf::new(), &torn) {
+                    Tail::Whole => {}
+                    Tail::Torn(cut) => assert!(cut.end >= synced as u64 && cut.removed_bytes < 900, "{cut:?}"),
+                    Tail::Damaged { .. } => panic!("sectors {sectors:b} after {synced} bytes and {marks} marks"),
+                }
+            }
+
+            // A record that follows the large one shows that the large one was synced.
+            add(&mut content, b"acknowledged");
+            let damaged = lose(&content, 1);
+            let is_unchanged = damaged.starts_with(&content);
+            assert!(
+                is_unchanged || matches!(classify_tail(PathBuf::new(), &damaged), Tail::Damaged { .. }),
+                "{synced}"
+            );
+        }
     }
 }
