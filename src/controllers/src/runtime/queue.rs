@@ -180,7 +180,8 @@ impl Queue {
         }
     }
 
-    fn release(&mut self, work: &Work) {
+    /// Ends work that has to wait before it can write. Its failures are kept.
+    pub(super) fn release(&mut self, work: &Work) {
         if self.busy.remove(work) == Some(true) {
             self.push(work.clone());
         }
@@ -381,6 +382,20 @@ mod tests {
         queue.failed(&work("a"), now);
 
         assert!(!queue.linger(&work("a"), now));
+        assert!(queue.has_failed(&work("a")));
+    }
+
+    #[test]
+    fn a_retry_that_waits_for_a_webhook_keeps_its_failures() {
+        let mut queue = Queue::default();
+        let now = Instant::now();
+        queue.failed(&work("a"), now);
+        assert_eq!(queue.pop(now + RETRY_MIN, Revision::ZERO), Some(work("a")));
+
+        queue.release(&work("a"));
+        queue.push(work("a"));
+
+        assert_eq!(queue.pop(now + RETRY_MIN, Revision::ZERO), Some(work("a")));
         assert!(queue.has_failed(&work("a")));
     }
 

@@ -513,7 +513,7 @@ impl<'a> Runner<'a> {
         }
 
         if let Some(at) = self.charges.begin(&work, &plan, self.cache.cluster.revision()) {
-            self.queue.done(&work);
+            self.queue.release(&work);
             return self.queue.push_at(work, at);
         }
 
@@ -548,7 +548,7 @@ impl<'a> Runner<'a> {
     fn resume(&mut self, work: Work, attempt: Result<Attempt, Unanswered>) {
         let Ok(attempt) = attempt else { return self.retry_planning(&work) };
         self.reviewed.insert(work.clone(), attempt);
-        self.queue.done(&work);
+        self.queue.release(&work);
         self.queue.push(work);
     }
 

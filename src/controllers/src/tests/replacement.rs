@@ -85,6 +85,30 @@ fn a_deployment_with_large_sets_writes_its_own_status() {
 }
 
 #[test]
+fn a_deployment_with_many_sets_writes_its_own_status() {
+    for (count, expected) in [(16, &["pods", "replicasets", "deployments"][..]), (17, &["pods", "replicasets"])] {
+        let (mut world, key, set) = start();
+        world.change(&key, |deployment| deployment["spec"]["revisionHistoryLimit"] = json!(100));
+
+        for number in 1..count {
+            let mut old = world.get(&set).expect("the set");
+            let name = format!("old-{number}");
+            old["metadata"]["name"] = json!(name);
+            old["metadata"]["uid"] = json!(name);
+            old["metadata"]["annotations"] = json!({});
+            old["spec"]["replicas"] = json!(0);
+            old["spec"]["template"]["spec"]["containers"][0]["image"] = json!(name);
+            old["status"] = json!({"replicas": 0});
+            world.put(&World::key("apps", "replicasets", set.parts().namespace, &name), old);
+        }
+        world.settle();
+
+        assert_eq!(world.all("apps", "replicasets").len(), count);
+        assert_eq!(list_written(&plan_replacement(&mut world, &set)), expected);
+    }
+}
+
+#[test]
 fn a_deployment_in_a_rollout_writes_its_own_status() {
     let (mut world, key, set) = start();
     set_image(&mut world, &key, "web:2");

@@ -19,6 +19,8 @@ use crate::view::{Allowance, LoadError, ReconcileContext, Source, View};
 const DEPLOYMENT_BYTES_MAX: usize = 32 << 10;
 /// So would its sets, all of which are loaded and compared, if they are larger than this together.
 const SETS_BYTES_MAX: usize = 512 << 10;
+/// The plan of each set loads all sets, so the work grows with the square of their number. The default history keeps 11.
+const SETS_MAX: usize = 16;
 
 /// Completes the admitted `plan` of `work`, if it updates the set of a Deployment that is not in a rollout. The plan
 /// then also has the versions of the Deployment and of its other sets as preconditions.
@@ -73,7 +75,7 @@ fn find_update<'a>(plan: &'a Plan, key: &Key) -> Option<&'a StoredObject> {
     })
 }
 
-/// Returns the Deployment that controls a set, unless it or its sets are large, or another of its sets has Pods. The
+/// Returns the Deployment that controls a set, unless it is large, its sets are large or many, or another of its sets has Pods. The
 /// plans of two sets would both write the Deployment, and one of them would be rejected.
 fn find_deployment<'a>(view: &View<'a>, set: &Key) -> Option<&'a Object> {
     let set = view.cluster.get(set)?;
@@ -81,6 +83,10 @@ fn find_deployment<'a>(view: &View<'a>, set: &Key) -> Option<&'a Object> {
     let key = view.cluster.key("apps", "deployments", set.namespace(), &owner.name)?;
     let deployment = view.cluster.get(&key)?;
     if deployment.uid != owner.uid || deployment.stored_bytes > DEPLOYMENT_BYTES_MAX {
+        return None;
+    }
+
+    if view.cluster.owned_by(&deployment.uid).nth(SETS_MAX).is_some() {
         return None;
     }
 
