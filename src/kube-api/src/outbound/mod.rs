@@ -37,6 +37,7 @@ use hyper::body::Incoming;
 use ipnet::IpNet;
 use quilt_raft::Consistency;
 use rustls::client::ResolvesClientCert;
+use tokio::runtime::Handle;
 
 use crate::outbound::aggregation::FrontProxy;
 use crate::outbound::webhook::Webhooks;
@@ -70,13 +71,25 @@ pub(crate) struct Outbound {
     webhooks: Webhooks,
     pub(crate) pools: OutboundPools,
     pub(crate) tunnels: Arc<Tunnels>,
+    /// The runtime of the API, which serves all connections. Clients reuse the connections that controllers have opened,
+    /// and must not wait for a reconcile.
+    runtime: Option<Handle>,
 }
 
 impl Outbound {
     pub(crate) fn new(store: Arc<Store>, reach: Reach) -> Self {
         let pools = OutboundPools::open(store.replica.pools());
         let tunnels = Tunnels::serve(&store.replica);
-        Self { store, reach, front_proxy: FrontProxy::default(), webhooks: Webhooks::default(), pools, tunnels }
+        let runtime = Handle::try_current().ok();
+        Self {
+            store,
+            reach,
+            front_proxy: FrontProxy::default(),
+            webhooks: Webhooks::default(),
+            pools,
+            tunnels,
+            runtime,
+        }
     }
 }
 
@@ -147,6 +160,20 @@ impl Destination<'_> {
     /// Sends a request, and follows no redirect. The body of the response streams, and after a 101 the response has the
     /// upgraded connection. The caller limits the time.
     pub(crate) async fn send(
+        &self,
+        outbound: &Outbound,
+        request: Request<Bytes>,
+        delivery: Delivery,
+    ) -> Result<Response<Incoming>, String> {
+        let mut sending = Box::pin(self.find_connection_and_send(outbound, request, delivery));
+        let polling = std::future::poll_fn(|context| {
+            let _entered = outbound.runtime.as_ref().map(Handle::enter);
+            sending.as_mut().poll(context)
+        });
+        polling.await
+    }
+
+    async fn find_connection_and_send(
         &self,
         outbound: &Outbound,
         request: Request<Bytes>,

@@ -47,8 +47,9 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     // The API parses long requests on the blocking threads of this runtime. Controllers use these threads too, because
     // the objects that they read can be as large as such a request.
     let parsers = Builder::new_current_thread().thread_name("parse").build()?;
-    let controllers = start_controller_threads()?;
-    let built_in = start_controller_threads()?;
+    // The shared runtime has a spare thread, because freeing a large index occupies one.
+    let controllers = start_controller_threads(1)?;
+    let built_in = start_controller_threads(0)?;
 
     let runtimes =
         Runtimes { parsers: parsers.handle(), controllers: controllers.handle(), built_in: built_in.handle() };
@@ -98,9 +99,9 @@ fn is_refused(error: &anyhow::Error) -> bool {
 
 /// Starts a runtime for controllers, with a thread for every two CPUs. One tenant's controllers can use half of the CPUs,
 /// which leaves the other half for serving connections.
-fn start_controller_threads() -> std::io::Result<Runtime> {
+fn start_controller_threads(spare: usize) -> std::io::Result<Runtime> {
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let threads = cpus.div_ceil(2);
+    let threads = cpus.div_ceil(2) + spare;
     Builder::new_multi_thread()
         .worker_threads(threads)
         // Without a limit, a busy host would start threads for short tasks faster than the threads begin to run.
