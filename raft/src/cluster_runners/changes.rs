@@ -147,14 +147,12 @@ impl Changes {
         Ok(batch)
     }
 
-    /// Feeds the runner all changes up to `revision`, with consecutive writes of a key merged. Returns the number of
-    /// changes.
+    /// Feeds the runner all changes up to `revision`, with consecutive writes of a key merged.
     pub(super) async fn catch_up(
         &mut self,
         runner: &mut impl ClusterRunner,
         revision: Revision,
-    ) -> Result<usize, WatchError> {
-        let mut count = 0;
+    ) -> Result<(), WatchError> {
         while self.position() < revision {
             let mut all = Batch::default();
             while all.events.len() < MERGED_MAX
@@ -164,12 +162,11 @@ impl Changes {
                 all.upto = all.upto.max(batch.upto);
             }
 
-            count += all.events.len();
             runner.follow(&Batch { events: merge_versions(&all.events), ..all });
             host::yield_now().await;
         }
 
-        Ok(count)
+        Ok(())
     }
 
     /// The revision up to which all changes have been delivered. See [`EventStream::position`].

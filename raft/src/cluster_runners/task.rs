@@ -307,7 +307,7 @@ impl<R: ClusterRunner> Task<R> {
                 Either::Right((batch, _)) => runner.follow(&batch?),
             }
 
-            match select(pin!(leader.changed()), pin!(follow_with_pauses(runner, changes))).await {
+            match select(pin!(leader.changed()), pin!(follow_after_pause(runner, changes))).await {
                 Either::Left((changed, _)) => return Followed::until_election(changed),
                 Either::Right((followed, _)) => followed?,
             }
@@ -339,14 +339,10 @@ async fn wait_for_change<R: ClusterRunner>(events: &mut EventStream) -> Option<R
     }
 }
 
-/// Applies changes after each pause, for as long as they come. The pauses of all runners end together.
-async fn follow_with_pauses(runner: &mut impl ClusterRunner, changes: &mut Changes) -> Result<(), WatchError> {
-    loop {
-        TypeConfig::sleep(host::until_next_check(FOLLOW_PAUSE)).await;
-        if changes.catch_up(runner, changes.head()).await? == 0 || changes.is_idle() {
-            return Ok(());
-        }
-    }
+/// Applies the changes that come during one pause. The pauses of all runners end together.
+async fn follow_after_pause(runner: &mut impl ClusterRunner, changes: &mut Changes) -> Result<(), WatchError> {
+    TypeConfig::sleep(host::until_next_check(FOLLOW_PAUSE)).await;
+    changes.catch_up(runner, changes.head()).await
 }
 
 /// Has the runner act until the cluster is idle, and again after each error that leaves its index intact.
