@@ -31,6 +31,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use http::{Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -165,10 +166,10 @@ impl Destination<'_> {
         request: Request<Bytes>,
         delivery: Delivery,
     ) -> Result<Response<Incoming>, String> {
-        let mut sending = Box::pin(self.find_connection_and_send(outbound, request, delivery));
+        let mut sending = self.find_connection_and_send(outbound, request, delivery).boxed();
         let polling = std::future::poll_fn(|context| {
             let _entered = outbound.runtime.as_ref().map(Handle::enter);
-            sending.as_mut().poll(context)
+            sending.poll_unpin(context)
         });
         polling.await
     }
