@@ -114,12 +114,7 @@ impl ClusterState {
         let sources = [CONFIG_MAPS.prefix(cluster), internal_prefix(cluster, AUTHORITIES), Roster::root_key_prefix()];
         if has_changed(view, &sources, self.config_map) {
             let plan = |view: &View| extension_authentication::plan(&writer.store, view, cluster);
-            let has_written = commit(writer, view, plan).await?;
-            if has_written {
-                // The first commit may only have created the CA for client certificates. The second then writes the
-                // ConfigMap.
-                commit(writer, &writer.store.replica.own_view(), plan).await?;
-            }
+            commit(writer, view, plan).await?;
             self.config_map = Some(view.revision());
         }
         Ok(())

@@ -15,18 +15,22 @@ use crate::outbound::aggregation::front_proxy::{CLIENT, EXTRA, GROUP, UID, USER,
 use crate::store::commit::WritePlan;
 use crate::store::{CONFIG_MAPS, Store, put, records};
 
-/// Builds the next transaction that the ConfigMap needs. For a cluster without a client certificate authority, it
-/// creates that authority, and the next call writes the ConfigMap. Other keys of the ConfigMap are kept.
+/// Builds the transaction that the ConfigMap needs. For a cluster without a client certificate authority, it also creates
+/// that authority. Other keys of the ConfigMap are kept.
 pub(super) fn plan(store: &Store, view: &View, cluster: &str) -> Result<WritePlan<()>, Problem> {
     let internal = |error: &dyn std::error::Error| Problem::internal(&error.to_string());
     let (namespace, name) = EXTENSION_AUTHENTICATION;
     let Some(key) = CONFIG_MAPS.key(cluster, namespace, name) else { return Ok(WritePlan::Unchanged(())) };
 
-    let client_authorities: String = certificates(view, cluster)?.iter().map(|der| pem("CERTIFICATE", der)).collect();
-    if client_authorities.is_empty() {
+    let mut authorities = certificates(view, cluster)?;
+    let mut compares = Vec::new();
+    let mut ops = Vec::new();
+    if authorities.is_empty() {
         let authority = ClientAuthority::read(view, &store.root_key, cluster, store.replica.wall_ms() / 1000);
-        let ClientAuthority { compares, ops, .. } = authority.map_err(|error| internal(&error))?;
-        return Ok(WritePlan::commit(compares, ops, ()));
+        let authority = authority.map_err(|error| internal(&error))?;
+        authorities.push(authority.certificate);
+        compares = authority.compares;
+        ops = authority.ops;
     }
 
     let stored = CONFIG_MAPS.get(view, cluster, namespace, name)?;
@@ -35,7 +39,7 @@ pub(super) fn plan(store: &Store, view: &View, cluster: &str) -> Result<WritePla
 
     let list = |only: &str| json!([only]).to_string();
     for (field, text) in [
-        ("client-ca-file", client_authorities),
+        ("client-ca-file", authorities.iter().map(|der| pem("CERTIFICATE", der)).collect()),
         ("requestheader-client-ca-file", authorities_pem(store, view, cluster).map_err(|error| internal(&error))?),
         ("requestheader-allowed-names", list(CLIENT)),
         ("requestheader-username-headers", list(USER)),
@@ -51,5 +55,7 @@ pub(super) fn plan(store: &Store, view: &View, cluster: &str) -> Result<WritePla
         Some(stored) => Compare::at(&key, stored.revision),
         None => Compare::absent(&key),
     };
-    Ok(WritePlan::commit(vec![unchanged], vec![put(&key, &map)], ()))
+    compares.push(unchanged);
+    ops.push(put(&key, &map));
+    Ok(WritePlan::commit(compares, ops, ()))
 }

@@ -89,7 +89,7 @@ impl AuthorityName {
 
 /// The authority of a cluster that issues certificates now.
 pub(crate) struct ClientAuthority {
-    certificate: CertificateDer<'static>,
+    pub certificate: CertificateDer<'static>,
     key: KeyPair,
     /// Preconditions of a transaction that stores one of its certificates.
     pub compares: Vec<Compare>,
