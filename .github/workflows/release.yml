@@ -32,7 +32,7 @@ jobs:
       - run: |
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends g++ make libclang-dev g++-aarch64-linux-gnu qemu-user
-      - run: cargo xtask dist --arch amd64,arm64 --out "$RUNNER_TEMP/packages"
+      - run: cargo xtask dist --arch amd64,arm64 --pgo --out "$RUNNER_TEMP/packages"
       - uses: actions/upload-artifact@v4
         with:
           name: packages

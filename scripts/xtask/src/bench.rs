@@ -69,18 +69,15 @@ const PROFILE: &str = "release";
 
 pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
     let (subcommand, Args { arguments }) = bench.subcommand();
-    let library = rocksdb::ensure_compiled(workspace, Target::NATIVE)?;
 
-    let dir = workspace.target_directory.join(PROFILE);
-    if !dir.join("quiltd").exists() {
+    let quiltd = workspace.target_directory.join(PROFILE).join("quiltd");
+    if !quiltd.exists() {
         eprintln!("Building quiltd and the benchmark with profile {PROFILE}: about 20 minutes the first time");
     }
-    let targets = ["--package=quiltd", "--package=cluster-tests", "--bin=quiltd", "--example=bench"];
-    check(workspace.cargo().args(["build", "--locked", "--profile", PROFILE]).args(targets).envs(library))?;
+    let program = build_benchmark(workspace, &["--bin=quiltd"])?;
 
-    let program = dir.join("examples/bench");
     let mut benchmark = Command::new(&program);
-    benchmark.env("QUILTD_BIN", dir.join("quiltd")).arg(subcommand);
+    benchmark.env("QUILTD_BIN", quiltd).arg(subcommand);
     if !matches!(bench, Bench::Report(_)) {
         benchmark.args(["--built", &profile()]);
     }
@@ -104,6 +101,15 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
     }
 
     Err(benchmark.args(arguments).exec()).with_context(|| format!("cannot start {}", program.display()))
+}
+
+/// Builds the benchmark and the further targets of cargo in `more`. Returns the path of the benchmark.
+pub(crate) fn build_benchmark(workspace: &Workspace, more: &[&str]) -> Result<PathBuf> {
+    let library = rocksdb::ensure_compiled(workspace, Target::NATIVE)?;
+    let targets = ["--package=quiltd", "--package=cluster-tests", "--example=bench"];
+    check(workspace.cargo().args(["build", "--locked", "--profile", PROFILE]).args(targets).args(more).envs(library))?;
+
+    Ok(workspace.target_directory.join(PROFILE).join("examples/bench"))
 }
 
 /// Describes the build profile, with the settings that the environment overrides.

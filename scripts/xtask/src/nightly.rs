@@ -93,7 +93,7 @@ impl Part {
             Self::Churn => run_task(&["bench", "churn"]),
             Self::Fuzz => run_task(&["fuzz"]),
             Self::Counts => run_task(&["bench", "upstream", "--counts=cluster-tests/counts.json"]),
-            Self::Packages => run_task(&["dist", "--test"]),
+            Self::Packages => run_task(&["dist", "--pgo", "--test"]),
             Self::Arm64 => run_task(&["dist", "--arch=arm64", "--test"]),
         }
     }

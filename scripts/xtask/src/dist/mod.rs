@@ -8,6 +8,7 @@ mod deb;
 mod files;
 mod image;
 mod notices;
+mod pgo;
 mod program;
 mod test_hosts;
 
@@ -47,6 +48,9 @@ pub(crate) struct Args {
     /// With --binary, package these chaos tests. Otherwise --binary leaves them out.
     #[arg(long, value_name = "FILE", requires = "binary")]
     chaos_binary: Option<PathBuf>,
+    /// Optimise the program for this machine's architecture with a profile of the benchmark. It takes three builds.
+    #[arg(long, conflicts_with = "binary")]
+    pgo: bool,
     /// Directory for the packages. By default target/dist, which is emptied first.
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
@@ -81,6 +85,7 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     let targets: BTreeSet<Target> =
         if args.arch.is_empty() { [Target::NATIVE].into() } else { args.arch.iter().copied().collect() };
     ensure!(targets.len() == 1 || !(args.test || args.binary.is_some()), "--test and --binary take only one --arch");
+    ensure!(!args.pgo || targets.contains(&Target::NATIVE), "--pgo needs the architecture of this machine in --arch");
 
     // Check the tools and the key before the long build.
     command::run(Command::new("dpkg-deb").arg("--version")).context("packages are made on Debian or Ubuntu")?;
@@ -188,11 +193,12 @@ impl Release {
 
         let program = match &args.binary {
             Some(given) => program::check_given(given)?,
-            None => program::build_static(workspace, target, Program::Quiltd)?,
+            None if args.pgo && target.is_native() => pgo::build_optimised(workspace)?,
+            None => program::build_static(workspace, target, Program::Quiltd, &[])?,
         };
         let chaos = match &args.binary {
             Some(_) => args.chaos_binary.clone(),
-            None => Some(program::build_static(workspace, target, Program::Chaos)?),
+            None => Some(program::build_static(workspace, target, Program::Chaos, &[])?),
         };
 
         let ask = |field: &str| {

@@ -1,6 +1,6 @@
 //! Links quiltd and the chaos tests (a program that injects faults) statically.
 //!
-//! Only the final crate gets special flags, so all other crates are shared with a plain release build.
+//! Only the final crate gets the flags for that, so all other crates are shared with a plain release build.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -39,8 +39,10 @@ impl Program {
     }
 }
 
-pub(super) fn build_static(workspace: &Workspace, target: Target, program: Program) -> Result<PathBuf> {
-    let results = workspace.target_directory.join(if target.is_native() { String::new() } else { target.triple() });
+/// Builds the program, and returns its path. With `flags` for the compiler, every crate of the program is compiled again.
+pub(super) fn build_static(workspace: &Workspace, target: Target, program: Program, flags: &[&str]) -> Result<PathBuf> {
+    let is_plain = target.is_native() && flags.is_empty();
+    let results = workspace.target_directory.join(if is_plain { String::new() } else { target.triple() });
     let archives = Tree::create(results.join("static-libraries"))?;
     for name in ARCHIVES {
         let found = capture_output(Command::new(target.name_tool("g++")).arg(format!("-print-file-name={name}")))?;
@@ -51,6 +53,10 @@ pub(super) fn build_static(workspace: &Workspace, target: Target, program: Progr
     let mut cargo = workspace.cargo();
     cargo.envs(rocksdb::ensure_compiled(workspace, target)?);
     target.configure_cargo(cargo.arg("rustc"));
+    if !flags.is_empty() {
+        // With a named target, build scripts and macros do not get the flags.
+        cargo.args(["--target", &target.triple()]).env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
+    }
     cargo.args(["--locked", "--release", "--package", program.package(), "--bin", program.name(), "--"]);
     cargo.arg("-Ctarget-feature=+crt-static").arg(format!("-Lnative={}", archives.0.display()));
 
