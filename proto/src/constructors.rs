@@ -25,6 +25,13 @@ impl Compare {
     pub fn exists(key: &Key) -> Self {
         Self { key: key.bytes().clone(), condition: Some(compare::Condition::Exists(true)) }
     }
+
+    /// The condition that the key has the value that `put` writes. It lets a transaction depend on an earlier one whose
+    /// revisions are not known yet.
+    #[must_use]
+    pub fn written_by(put: &Put) -> Self {
+        Self { key: put.key.clone(), condition: Some(compare::Condition::Value(put.value.clone())) }
+    }
 }
 
 impl From<Put> for Op {

@@ -262,6 +262,7 @@ fn only_updates(txn: &Txn, key: &[u8]) -> bool {
         let exists = match compare.condition {
             Some(compare::Condition::ModRevision(revision)) => revision != 0,
             Some(compare::Condition::Exists(exists)) => exists,
+            Some(compare::Condition::Value(_)) => true,
             None => false,
         };
         exists && compare.key == key

@@ -79,10 +79,13 @@ pub enum Feature {
     HostRecords,
     /// Large log entries of the controllers and the scheduler are compressed. Earlier releases cannot read them.
     CompressedEntries,
+    /// A transaction can compare the value of a key, with which a Pod is bound in the log entry that creates it. Earlier
+    /// releases would reject such a transaction.
+    ValueCompares,
 }
 
 impl Feature {
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::LevelInData,
         Self::SharedNames,
         Self::EncryptedBackups,
@@ -102,6 +105,7 @@ impl Feature {
         Self::ManifestStates,
         Self::HostRecords,
         Self::CompressedEntries,
+        Self::ValueCompares,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -120,7 +124,8 @@ impl Feature {
             | Self::K3sConventions
             | Self::ManifestStates
             | Self::HostRecords
-            | Self::CompressedEntries => 4,
+            | Self::CompressedEntries
+            | Self::ValueCompares => 4,
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use quilt_proto::state::{MachineState, command};
-use quilt_proto::{Command, Entry, FeatureLevel, Key, Op, Revision, Txn};
+use quilt_proto::{Command, Compare, Entry, FeatureLevel, Key, Op, Put, Revision, Txn};
 use quilt_state::{
     ApplyError, EpochOptions, Family, Input, Machine, MemoryStore, Payload, Position, Store, feature, new_epoch, row,
 };
@@ -76,5 +76,34 @@ fn entries_of_a_later_release_stop_the_machine() {
         let text = error.to_string();
         assert!(texts.iter().all(|part| text.contains(part)), "{text}");
         assert_eq!(store.dump(), before);
+    }
+}
+
+/// From level 4 on, a compare of a value holds after the put that it names, even in the same entry, and until the key gets
+/// another value.
+#[test]
+fn values_are_compared_from_level_4_on() {
+    let key = Key::new("c", "", "things", "ns", "a").expect("valid");
+    let put =
+        |value: &'static str| Put { key: key.bytes().clone(), value: value.into(), splice_at: 2, ..Put::default() };
+    let write = |op: Op| Command::from(Txn::new(vec![], vec![op]));
+    let created = || write(put("[,1]").into());
+
+    for (level, before, holds) in [
+        (4, vec![created()], true),
+        (3, vec![created()], false),
+        (4, vec![], false),
+        (4, vec![write(put("[,2]").into())], false),
+        (4, vec![created(), write(put("[,1]x").into())], false),
+        (4, vec![created(), write(Op::delete(&key))], false),
+    ] {
+        let mut machine = Machine::open(Arc::new(MemoryStore::new())).expect("opens");
+        machine.apply(&[input(1, vec![raise(level)])]).expect("applies");
+        let dependent = Txn::new(vec![Compare::written_by(&put("[,1]"))], vec![put("[,3]").into()]);
+        let commands = before.iter().cloned().chain([dependent.into()]).collect();
+
+        let applied = machine.apply(&[input(2, commands)]).expect("applies");
+
+        assert_eq!(applied.events.len(), before.len() + usize::from(holds), "at level {level} after {before:?}");
     }
 }

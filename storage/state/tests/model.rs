@@ -200,6 +200,7 @@ impl Model {
             let holds = match compare.condition.as_ref().expect("every model compare has a condition") {
                 compare::Condition::Exists(wanted) => (found != 0) == *wanted,
                 compare::Condition::ModRevision(wanted) => found == *wanted,
+                compare::Condition::Value(_) => panic!("the model compares no values"),
             };
             if !holds {
                 let outcome::Result::Rejected(rejected) = result else {

@@ -146,6 +146,7 @@ fn describe_effect(feature: Feature) -> &'static str {
         }
         Feature::HostRecords => "quiltd setup host records the keys of a host, and gives its replica the vote last",
         Feature::CompressedEntries => "large log entries of the controllers and the scheduler are compressed",
+        Feature::ValueCompares => "a controller's new Pod is bound in the log entry that creates it",
     }
 }
 

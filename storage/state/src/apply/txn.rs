@@ -8,6 +8,7 @@ use quilt_proto::{Compare, Key, Op, Outcome, Record, Revision, Txn};
 use crate::apply::drop::is_writable;
 use crate::apply::range::{self, Deletions};
 use crate::apply::{Origin, change};
+use crate::feature::Feature;
 use crate::limits::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX, TXN_RANGES_MAX, VALUE_BYTES_MAX};
 use crate::machine::{ApplyError, Facts, ensure};
 use crate::pending::{Head, Pending};
@@ -59,11 +60,16 @@ fn execute<S: Store + ?Sized>(
     }
 
     for (index, compare) in txn.compares.iter().enumerate() {
-        let mod_revision_found =
-            live(facts, pending.head(&compare.key)?.as_ref()).map_or(0, |record| record.mod_revision);
-        let holds = match compare.condition {
-            Some(compare::Condition::ModRevision(wanted)) => mod_revision_found == wanted,
-            Some(compare::Condition::Exists(wanted)) => (mod_revision_found != 0) == wanted,
+        let head = pending.head(&compare.key)?;
+        let found = live(facts, head.as_ref());
+        let mod_revision_found = found.map_or(0, |record| record.mod_revision);
+        let holds = match &compare.condition {
+            Some(compare::Condition::ModRevision(wanted)) => mod_revision_found == *wanted,
+            Some(compare::Condition::Exists(wanted)) => (mod_revision_found != 0) == *wanted,
+            Some(compare::Condition::Value(wanted)) => {
+                Feature::ValueCompares.is_active_at(facts.feature_level.level)
+                    && found.is_some_and(|record| has_value(record, wanted))
+            }
             None => false,
         };
         if !holds {
@@ -121,6 +127,11 @@ const UNCHECKED: ApplyError = ApplyError::Broken("an operation without a kind or
 pub(super) fn live<'a>(facts: &Facts, head: Option<&'a Head>) -> Option<&'a Record> {
     head.map(|head| &*head.record)
         .filter(|record| record.expires_at_ms == 0 || record.expires_at_ms > facts.cluster_time_ms)
+}
+
+/// Whether a put of `value` gives the value of `record`.
+fn has_value(record: &Record, value: &Bytes) -> bool {
+    record.value == splice(value, record.splice_at, Revision::new(record.mod_revision))
 }
 
 fn put<S: Store + ?Sized>(
