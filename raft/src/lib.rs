@@ -81,6 +81,8 @@ pub use replica::admin::Admin;
 #[cfg(not(simulated))]
 pub use replica::shares::runner_pools::CONTROLLER_THREADS;
 pub use replica::status::{FeatureLevels, Floor, History, Load, Member, Role, Status};
+#[cfg(not(simulated))]
+pub use replica::together::Proposals;
 pub use replica::{Decision, DeletedRange, Options, Replica};
 pub use request::contact::Contact;
 pub use request::service::Handler;

@@ -139,7 +139,7 @@ pub(crate) struct Outgoing {
 
 pub(crate) struct Requests {
     table: Mutex<Table>,
-    /// Signals that there may be something to send.
+    /// Signals that there may be something to send, or that no request is open any more.
     pub(crate) wake: Notify,
     session: watch::Sender<Option<u64>>,
 }
@@ -382,6 +382,7 @@ impl Requests {
         began: Instant,
     ) {
         let mut table = self.table.lock();
+        let had_open = !table.open.is_empty();
         if let Some(session) = table.session {
             for RequestOutcome { request_id, outcome, .. } in outcomes {
                 let Some(id) = request_id.filter(|id| id.session == session) else { continue };
@@ -401,6 +402,11 @@ impl Requests {
 
         table.seen = mark;
         self.settle_session(&mut table, machine, &RequestResult::NotApplied);
+
+        // The forwarder then stops its timer, which would wake this thread for nothing.
+        if had_open && table.open.is_empty() {
+            self.wake.notify_one();
+        }
     }
 
     /// Answers requests from a snapshot that has replaced the state. The snapshot stores the outcomes of each session's

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::future::select;
 use parking_lot::Mutex;
-use quilt_proto::{Key, KeyError, KeyPrefix, Op, Record, Revision, Txn};
+use quilt_proto::{Event, Key, KeyError, KeyPrefix, Op, Record, Revision, Txn};
 use quilt_shares::Holder;
 use tokio::sync::{mpsc, watch};
 
@@ -130,6 +130,10 @@ impl<R: ClusterRunner> ClusterRunner for Audited<R> {
 
     fn is_woken_by(key: &Key) -> bool {
         R::is_woken_by(key)
+    }
+
+    fn is_urgent(event: &Event) -> bool {
+        R::is_urgent(event)
     }
 
     fn add_record(&mut self, key: &Key, record: &Record) {

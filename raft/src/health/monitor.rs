@@ -12,6 +12,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::type_config::TypeConfigExt;
 
 use crate::apply::state_machine::Raft;
+use crate::base::host::until_next_check;
 use crate::base::types::TypeConfig;
 use crate::request::contact::{CONTACT_TIMEOUT, Contact, Health, STEP, STEPS};
 use crate::request::read::ReadIndex;
@@ -70,7 +71,7 @@ impl Monitor {
                 self.log_silent_voters(&mut silent);
             }
 
-            TypeConfig::sleep(STEP).await;
+            TypeConfig::sleep(until_next_check(STEP)).await;
             self.count_step(&mut backlog);
         }
     }
@@ -84,6 +85,7 @@ impl Monitor {
             if let Ok(index) = TypeConfig::timeout(STEP, confirmed.as_mut()).await {
                 if let Ok(index) = &index {
                     backlog.0.push_back((*index, Duration::ZERO));
+                    self.health.confirmed_index.send_replace(*index);
                 }
                 backlog.add_time((TypeConfig::now() - begun).min(STEP));
                 return index.is_ok();

@@ -12,7 +12,7 @@ use std::time::Duration;
 use openraft::type_config::TypeConfigExt;
 
 use crate::base::error::StopReason;
-use crate::base::host::{Handle, JoinHandle};
+use crate::base::host::{Handle, JoinHandle, until_next_check};
 use crate::base::types::TypeConfig;
 use crate::request::contact::{Contact, Health, STEP, STEPS};
 
@@ -44,7 +44,7 @@ pub(crate) async fn watch_threads(raft: Handle, api: Handle, health: Arc<Health>
     let mut raft = Probe::start(raft);
     let mut api = Probe::start(api);
     loop {
-        TypeConfig::sleep(STEP).await;
+        TypeConfig::sleep(until_next_check(STEP)).await;
 
         // If the threads that serve clients hang, only set `api_hangs`, which is reported to peers. This replica need
         // not report itself as not ready: while these threads hang, it answers no readiness probe anyway.

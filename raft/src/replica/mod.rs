@@ -38,7 +38,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 #[cfg(not(simulated))]
-mod together;
+pub(crate) mod together;
 mod while_leading;
 
 use std::any::Any;
@@ -400,6 +400,19 @@ impl Replica {
     #[must_use]
     pub fn contact(&self) -> Contact {
         *self.inner.contact.borrow()
+    }
+
+    /// Waits until the replica's next check of its [`Contact`] has found a leader with a majority, and all that was
+    /// committed by then is applied here. It shows the same as a linearizable read, but sends no messages of its own. It
+    /// never returns on a replica that makes no such checks.
+    pub async fn wait_for_confirmation(&self) {
+        let mut confirmed = self.inner.health.confirmed_index.subscribe();
+        let mut applied = self.inner.applied.watch();
+
+        // This replica has both senders, so neither wait can fail.
+        let _ = confirmed.changed().await;
+        let index = *confirmed.borrow();
+        let _ = applied.wait_for(|mark| mark.index >= index).await;
     }
 
     /// False once this replica has [lost contact](Contact::Lost). Every call that needs a leader then fails at once.

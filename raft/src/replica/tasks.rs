@@ -34,7 +34,7 @@ use crate::state::history::Written;
 use crate::transport::{Listener, Tls};
 
 /// How often the storage is asked whether it has found damage.
-const DAMAGE_CHECK: Duration = Duration::from_millis(250);
+const DAMAGE_CHECK: Duration = Duration::from_millis(500);
 
 /// The channels and parts that only connect the tasks with each other, and that the replica itself does not keep.
 pub(super) struct Wiring {

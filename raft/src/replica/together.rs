@@ -1,4 +1,4 @@
-//! Proposes several writes of the controllers so that they share one log entry, and so one sync on each replica.
+//! [`Proposals`]: writes of the controllers and the scheduler that share one log entry, and so one sync on each replica.
 
 use std::pin::pin;
 
@@ -10,38 +10,63 @@ use super::{Decision, Replica};
 use crate::base::error::ProposeError;
 use crate::base::leader_id::LeaderId;
 
-impl Replica {
-    /// Starts [`Replica::propose_local`] for each transaction, and returns their outcomes in the same order. Each
-    /// transaction is applied or rejected on its own. They share a log entry, as far as the entry and the tenant's share
-    /// of writes have room for them.
+type OutcomeSender = oneshot::Sender<Result<Decision, ProposeError>>;
+
+/// Transactions for [`Replica::propose_local`]. Each is applied or rejected on its own. They share a log entry, in the
+/// order in which they were added, as far as the entry and the tenant's share of writes have room for them.
+///
+/// They are proposed when this value is dropped, so none is lost while it is passed from one task to another.
+pub struct Proposals {
+    replica: Replica,
+    leader: LeaderId,
+    writes: Vec<(Txn, OutcomeSender)>,
+}
+
+impl Proposals {
     #[must_use]
-    pub fn propose_together(
-        &self,
-        leader: LeaderId,
-        txns: Vec<Txn>,
-    ) -> Vec<BoxFuture<'static, Result<Decision, ProposeError>>> {
-        let mut writes = Vec::new();
-        let mut outcomes: Vec<BoxFuture<'static, _>> = Vec::new();
-        for txn in txns {
-            let (sender, outcome) = oneshot::channel();
-            writes.push(self.clone().propose_and_report(leader, txn, sender));
-            outcomes.push(Box::pin(async { outcome.await.unwrap_or(Err(ProposeError::Stopped)) }));
+    pub const fn new(replica: Replica, leader: LeaderId) -> Self {
+        Self { replica, leader, writes: Vec::new() }
+    }
+
+    /// Adds a transaction, and returns its outcome. If that future is dropped in time, the transaction is not proposed.
+    pub fn add(&mut self, txn: Txn) -> BoxFuture<'static, Result<Decision, ProposeError>> {
+        let (sender, outcome) = oneshot::channel();
+        self.writes.push((txn, sender));
+        Box::pin(async { outcome.await.unwrap_or(Err(ProposeError::Stopped)) })
+    }
+
+    /// The leadership under which the transactions are proposed.
+    #[must_use]
+    pub const fn leader(&self) -> LeaderId {
+        self.leader
+    }
+
+    pub fn list_txns(&self) -> impl Iterator<Item = &Txn> {
+        self.writes.iter().map(|(txn, _)| txn)
+    }
+
+    /// Proposes the transactions.
+    pub fn propose(self) {
+        drop(self);
+    }
+}
+
+impl Drop for Proposals {
+    fn drop(&mut self) {
+        let Self { replica, leader, writes } = self;
+        if writes.is_empty() {
+            return;
         }
 
         // The proposer runs on the Raft thread too, so it cannot close an entry before this task has queued all writes.
-        if !writes.is_empty() {
-            drop(self.on_runtime(join_all(writes)));
-        }
-        outcomes
+        let writes = writes.drain(..).map(|(txn, sender)| replica.clone().propose_and_report(*leader, txn, sender));
+        drop(replica.on_runtime(join_all(writes)));
     }
+}
 
+impl Replica {
     /// Proposes a transaction, unless the receiver of its outcome is dropped first.
-    async fn propose_and_report(
-        self,
-        leader: LeaderId,
-        txn: Txn,
-        mut sender: oneshot::Sender<Result<Decision, ProposeError>>,
-    ) {
+    async fn propose_and_report(self, leader: LeaderId, txn: Txn, mut sender: OutcomeSender) {
         let outcome = match select(pin!(sender.closed()), pin!(self.propose_local(leader, txn))).await {
             Either::Left(_) => return,
             Either::Right((outcome, _)) => outcome,
@@ -69,7 +94,9 @@ mod tests {
         };
         let before = replica.status().applied_index;
 
-        let outcomes = replica.propose_together(leader, ["a", "b", "a", "c"].map(create).into());
+        let mut proposals = Proposals::new(replica.clone(), leader);
+        let outcomes = ["a", "b", "a", "c"].map(|name| proposals.add(create(name)));
+        proposals.propose();
         let decisions = try_join_all(outcomes).await.expect("decided");
 
         let applied = decisions.iter().map(|decision| matches!(decision, Decision::Applied { .. }));

@@ -55,6 +55,8 @@ impl Contact {
 /// What the tasks that watch a replica have found.
 pub(crate) struct Health {
     pub(crate) contact: watch::Sender<Contact>,
+    /// The read index of the last confirmation.
+    pub(crate) confirmed_index: watch::Sender<u64>,
     /// The last call that carried writes to the leader has failed on its way.
     pub(crate) forwarding_fails: AtomicBool,
     /// Writes have not reached the leader for several seconds.
@@ -71,6 +73,7 @@ impl Health {
     pub(crate) fn new(contact: Contact) -> Self {
         Self {
             contact: watch::Sender::new(contact),
+            confirmed_index: watch::Sender::new(0),
             forwarding_fails: AtomicBool::default(),
             forwarding_stalls: AtomicBool::default(),
             commits_stall: AtomicBool::default(),

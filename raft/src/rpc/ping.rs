@@ -12,6 +12,7 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 
 use crate::apply::state_machine::Raft;
+use crate::base::host::until_next_check;
 use crate::base::peer::PingReply;
 use crate::base::types::TypeConfig;
 use crate::disk::snapshot::SnapshotHome;
@@ -74,7 +75,7 @@ impl Pinger {
             self.compare_hashes(&hashes, peers.len() + 1, &mut known);
             self.check_reach(&mut rounds_behind).await;
 
-            TypeConfig::sleep(INTERVAL).await;
+            TypeConfig::sleep(until_next_check(INTERVAL)).await;
         }
     }
 }

@@ -88,6 +88,11 @@ impl SchedulingAttempt {
         self.find_action(Operation::Update, key, "status").is_some()
     }
 
+    /// Whether a webhook or policy may want to review the binding of a Pod.
+    pub(crate) fn reviews_binding(&self, pod: &Key) -> bool {
+        self.find_action(Operation::Create, pod, "binding").is_some()
+    }
+
     /// Passes the Binding of `pod` to `node` through admission. Returns the Binding as admission has changed it, or
     /// null if no webhook or policy reviews it.
     pub(crate) fn admit_binding(&self, pod: &Pod, node: &str, read: ReadRecord<'_>) -> Result<Value, WriteBlocked> {

@@ -47,6 +47,18 @@ pub struct Binding {
     pub metadata: Value,
 }
 
+impl Binding {
+    /// Returns the Pod as the snapshot will have it once it is bound.
+    pub(crate) fn to_bound_pod(&self) -> Pod {
+        Pod {
+            node: self.node.as_str().into(),
+            gpu_ids: self.gpus.clone(),
+            replica_index: self.index.or(self.pod.replica_index),
+            ..self.pod.clone()
+        }
+    }
+}
+
 /// The object that a compare of the transaction checks. If the compare fails, this shows which bindings are affected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompareSubject {
@@ -189,6 +201,14 @@ impl Batch {
             self.subjects.push(subject);
             self.compares.push(Compare::at(key, at));
         }
+    }
+
+    /// Requires that the Pod at `key` is as `put` creates it. This replaces the compare on its revision, which is not
+    /// known yet.
+    pub(crate) fn compare_new_pod(&mut self, key: &Key, put: &Put) {
+        self.known.insert(key.clone());
+        self.subjects.push(CompareSubject::Pod(key.clone()));
+        self.compares.push(Compare::written_by(put));
     }
 
     pub(crate) fn put(&mut self, object: &StoredObject) {

@@ -3,8 +3,8 @@
 //! which the runner writes as one transaction. A cluster is *idle* if it is small, has not changed lately, and has no
 //! objects that need a reconcile as time passes.
 //!
-//! A runner writes plans with `Replica::propose_together` and Events with `Replica::propose_background`. Both fail
-//! once the leadership has ended, so a runner that has not noticed the end yet can do no harm.
+//! A runner writes plans as `Proposals`, and Events with `Replica::propose_background`. Both fail once the
+//! leadership has ended, so a runner that has not noticed the end yet can do no harm.
 //!
 //! - `index.rs` keeps the cache of one cluster current, on every replica.
 //! - `runner.rs` is the leader's loop for one cluster: watch, reconcile, write.
@@ -35,7 +35,9 @@ use futures::FutureExt;
 use futures::future::ready;
 use quilt_proto::leader_service::{Done, EventsRequest, HeartbeatsRequest, ReconcileRequest};
 use quilt_proto::usage::UsageRequest;
-use quilt_raft::{ClusterMemory, ClusterRunners, Consistency, LeaderId, NotRunning, Replica};
+use quilt_raft::{
+    ClusterMemory, ClusterRunners, Consistency, LeaderId, NotRunning, Proposals, Replica, until_next_check,
+};
 use quilt_values::event::{PendingEvent, WAITING_MAX};
 
 pub use metrics::{Counter, Metrics};
@@ -43,7 +45,7 @@ use quilt_objects::admission::review::Reviewer;
 
 use crate::memory::adapters::MetricReader;
 use crate::memory::heartbeats::Heartbeats;
-use crate::memory::heartbeats::copy::CopyRequest;
+use crate::memory::heartbeats::copy::{CopyRequest, TableCopy};
 use crate::plan::pace::WritePaces;
 use crate::view::reviews::Reviewers;
 use crate::view::work::Controller;
@@ -52,11 +54,15 @@ use runner::Shared;
 
 /// How long `reconcile_now` waits for the controllers. They finish their work even after this deadline.
 const RUN_DEADLINE: Duration = Duration::from_secs(3);
-/// How often the leader checks that it still has a majority, and for how long a successful check is valid.
-const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
+/// The replica confirms once a second that its leader has a majority. If it has not done so for this long, the
+/// controllers check that themselves.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(1_200);
+/// For how long a confirmation is valid.
 const CONFIRMED_FOR_MS: u64 = 2_000;
 /// How often a follower updates its copy of the leader's table of the last heartbeats of nodes.
 const COPY_INTERVAL: Duration = Duration::from_secs(1);
+/// While the table does not change, the number of intervals between two copies doubles, up to this number.
+const COPY_INTERVALS_MAX: u32 = 4;
 /// The timeout of a request for that copy. It is short at first, since the leader may have died. It doubles after each
 /// failure, since the link may be slow.
 const COPY_DEADLINE_MIN: Duration = Duration::from_secs(2);
@@ -64,6 +70,7 @@ const COPY_DEADLINE_MAX: Duration = Duration::from_secs(120);
 
 type FoundReviewer = Result<Option<Arc<dyn Reviewer>>, quilt_raft::ReadError>;
 type FinishedPodsShare = Arc<dyn Fn(&str) -> Option<usize> + Send + Sync>;
+type Propose = Arc<dyn Fn(&str, Proposals) + Send + Sync>;
 type RootCa = Arc<dyn Fn() -> Option<Arc<str>> + Send + Sync>;
 
 /// The controllers of one replica. Cheap to clone; [`Controllers::run`] does the work.
@@ -75,6 +82,7 @@ pub struct Controllers {
     metrics: Arc<Metrics>,
     metric_reader: Option<MetricReader>,
     reviewers: Reviewers,
+    propose: Propose,
     root_ca: RootCa,
     finished_pods_share: FinishedPodsShare,
     history_window: Option<Duration>,
@@ -94,6 +102,7 @@ impl Controllers {
             metrics: Arc::default(),
             metric_reader: None,
             reviewers: Arc::new(|_, _| Ok(None)),
+            propose: Arc::new(|_, proposals| proposals.propose()),
             root_ca: Arc::new(|| None),
             finished_pods_share: Arc::new(|_| None),
             history_window: None,
@@ -130,6 +139,12 @@ impl Controllers {
     #[must_use]
     pub fn reviewed_by(self, reviewers: impl Fn(&str, &str) -> FoundReviewer + Send + Sync + 'static) -> Self {
         Self { reviewers: Arc::new(reviewers), ..self }
+    }
+
+    /// Has `propose` propose the writes in each cluster, so that the scheduler can add the bindings of new Pods.
+    #[must_use]
+    pub fn proposing_through(self, propose: impl Fn(&str, Proposals) + Send + Sync + 'static) -> Self {
+        Self { propose: Arc::new(propose), ..self }
     }
 
     /// Keeps the CA certificates that `root_ca` returns in the ConfigMap `kube-root-ca.crt` of every namespace.
@@ -227,6 +242,7 @@ impl Controllers {
             metrics: Arc::clone(&self.metrics),
             metric_reader: self.metric_reader.clone(),
             reviewers: Arc::clone(&self.reviewers),
+            propose: Arc::clone(&self.propose),
             root_ca: Arc::clone(&self.root_ca),
             finished_pods_share: Arc::clone(&self.finished_pods_share),
         })
@@ -244,18 +260,31 @@ impl Controllers {
     async fn keep_copying(&self) {
         let mut request = CopyRequest::default();
         let mut deadline = COPY_DEADLINE_MIN;
+        let mut intervals = 1;
         loop {
+            let term = self.replica.status().term;
             let answer = self.replica.request_leader(&request, deadline).await;
             deadline = if answer.is_ok() { COPY_DEADLINE_MIN } else { COPY_DEADLINE_MAX.min(deadline * 2) };
+            let is_unchanged = answer.as_ref().is_ok_and(TableCopy::is_unchanged);
+            intervals = if is_unchanged { COPY_INTERVALS_MAX.min(intervals * 2) } else { 1 };
             match answer {
                 Ok(copy) => request = self.heartbeats.take_copy(copy),
                 // A failure is no cause for a warning: a leader that runs quiltd 0.4.0 does not serve this request.
                 Err(error) => tracing::debug!(%error, "cannot copy the heartbeats of nodes"),
             }
 
-            tokio::time::sleep(COPY_INTERVAL).await;
-            while !self.heartbeats.needs_copy() {
-                tokio::time::sleep(COPY_INTERVAL).await;
+            self.wait_for_next_copy(intervals, term).await;
+        }
+    }
+
+    /// Waits until this replica needs a copy, and `intervals` have passed or the Raft term is no longer `term`. A new
+    /// leader is thus asked soon, and its time counts even if it leads only for a few seconds.
+    async fn wait_for_next_copy(&self, mut intervals: u32, term: u64) {
+        loop {
+            tokio::time::sleep(until_next_check(COPY_INTERVAL)).await;
+            intervals = intervals.saturating_sub(1);
+            if self.heartbeats.needs_copy() && (intervals == 0 || self.replica.status().term != term) {
+                return;
             }
         }
     }
@@ -263,11 +292,12 @@ impl Controllers {
     /// Confirms regularly that this leader runs and that a majority answers it. Only the time that is confirmed in this
     /// way counts towards the heartbeat timeouts of nodes.
     async fn keep_confirmed(&self) {
+        let mut is_confirmed = false;
         loop {
-            if self.replica.read(Consistency::Linearizable, CONFIRM_INTERVAL).await.is_ok() {
+            if is_confirmed || self.replica.read(Consistency::Linearizable, CONFIRM_INTERVAL).await.is_ok() {
                 self.heartbeats.confirm(self.replica.cluster_time_ms(), CONFIRMED_FOR_MS);
             }
-            tokio::time::sleep(CONFIRM_INTERVAL).await;
+            is_confirmed = tokio::time::timeout(CONFIRM_INTERVAL, self.replica.wait_for_confirmation()).await.is_ok();
         }
     }
 }

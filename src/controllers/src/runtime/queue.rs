@@ -143,6 +143,7 @@ impl Queue {
                     if let Some(queued) = self.queued.remove(&work) {
                         self.metrics.observe_wait(work.0, &queued);
                     }
+                    self.cancel_linger_timer(&work);
                     self.busy.insert(work.clone(), false);
                     return Some(work);
                 }
@@ -231,6 +232,15 @@ impl Queue {
         self.done(work);
         self.push_at(work.clone(), due);
         true
+    }
+
+    /// Cancels the timer of a write that lingers, because its work is done now. That sets the timer again if it is needed.
+    fn cancel_linger_timer(&mut self, work: &Work) {
+        let Some(lingers_until) = self.lingering.get(work) else { return };
+        if let Some(timer) = self.due.get(work).filter(|(at, _)| at == lingers_until) {
+            self.later.remove(timer);
+            self.due.remove(work);
+        }
     }
 
     /// Notes that the write that has lingered is made now, or is not needed any more.
@@ -373,6 +383,20 @@ mod tests {
 
         queue.end_lingering(&work("a"));
         assert!(queue.linger(&work("a"), now + LINGER), "the next write lingers again");
+    }
+
+    #[test]
+    fn a_write_that_has_stopped_lingering_leaves_no_timer() {
+        let mut queue = Queue::default();
+        let now = Instant::now();
+        assert!(queue.linger(&work("a"), now));
+
+        queue.push(work("a"));
+        assert_eq!(queue.pop(now, Revision::ZERO), Some(work("a")));
+        assert_eq!(queue.next_due(), None);
+
+        assert!(queue.linger(&work("a"), now + LINGER / 2));
+        assert_eq!(queue.next_due(), Some(now + LINGER), "a write that still lingers keeps its time");
     }
 
     #[test]

@@ -20,8 +20,8 @@ use quilt_objects::rules::system_objects;
 use quilt_objects::rules::validate::Rules;
 use quilt_proto::{Event, Key, KeyPrefix, Record, Txn};
 use quilt_raft::{
-    Changes, Consistency, DISK_RESERVE, Decision, Feature, LeaderId, Limit, ProposeError, Replica, RunnerError,
-    RunnerInbox, Turn,
+    Changes, Consistency, DISK_RESERVE, Decision, Feature, LeaderId, Limit, Proposals, ProposeError, Replica,
+    RunnerError, RunnerInbox, Turn,
 };
 use quilt_values::event::Recorder;
 use quilt_values::timestamp::Timestamp;
@@ -80,6 +80,7 @@ pub(super) struct Shared {
     pub(super) metrics: Arc<Metrics>,
     pub(super) metric_reader: Option<MetricReader>,
     pub(super) reviewers: Reviewers,
+    pub(super) propose: super::Propose,
     pub(super) root_ca: super::RootCa,
     pub(super) finished_pods_share: super::FinishedPodsShare,
     pub(super) history_window: Option<Duration>,
@@ -576,11 +577,12 @@ impl<'a> Runner<'a> {
     }
 
     fn propose_planned(&mut self) {
-        let (plans, txns): (Vec<_>, Vec<_>) = self.planned.drain(..).unzip();
-        let outcomes = self.shared.replica.propose_together(self.leader, txns);
-        for (proposed, outcome) in plans.into_iter().zip(outcomes) {
+        let mut proposals = Proposals::new(self.shared.replica.clone(), self.leader);
+        for (proposed, txn) in self.planned.drain(..) {
+            let outcome = proposals.add(txn);
             self.in_flight.push(Box::pin(async move { Done::Plan(proposed, outcome.await) }));
         }
+        (self.shared.propose)(self.cache.cluster.id(), proposals);
     }
 
     /// Returns the recorders of Events, the most urgent first.

@@ -12,6 +12,7 @@ const QUEUES: [&str; 3] = ["active", "backoff", "unschedulable"];
 pub struct Metrics {
     pub(crate) decisions: Counter,
     pub(crate) bound: Counter,
+    pub(crate) bound_new: Counter,
     pub(crate) unschedulable: Counter,
     pub(crate) rejected: Counter,
     pending: [Gauge; QUEUES.len()],
@@ -22,6 +23,7 @@ impl Metrics {
         for (counter, name, help) in [
             (&self.decisions, "quiltd_scheduler_decisions", "Attempts to find a node for a Pod"),
             (&self.bound, "quiltd_scheduler_bound_pods", "Pods bound to a node"),
+            (&self.bound_new, "quiltd_scheduler_bound_new_pods", "Pods bound together with their creation"),
             (
                 &self.unschedulable,
                 "quiltd_scheduler_unschedulable_pods",

@@ -4,13 +4,14 @@
 //! is not idle. Only the Raft leader acts on the snapshots. Every write is proposed under one leadership, and fails
 //! once that leadership has ended.
 //!
-//! `runner` has the loop of one cluster, and `turn` runs one *turn*: a round of decisions and writes. The other modules
-//! keep the state of pending Pods between turns.
+//! `runner` has the loop of one cluster, and `turn` runs one *turn*: a round of decisions and writes. `new_pods` binds
+//! Pods in the log entry that creates them. The other modules keep the state of pending Pods between turns.
 
 mod attempts;
 mod explanations;
 mod hold;
 mod metrics;
+mod new_pods;
 mod pending;
 mod queue;
 mod runner;
@@ -25,10 +26,11 @@ use std::time::Duration;
 use quilt_objects::admission::review::Reviewer;
 use quilt_proto::Revision;
 use quilt_proto::leader_service::{RejectionsReply, RejectionsRequest, SpreadReply, SpreadRequest};
-use quilt_raft::{ClusterMemory, ClusterRunners, LeaderId, NotRunning, Replica};
+use quilt_raft::{ClusterMemory, ClusterRunners, Feature, LeaderId, NotRunning, Proposals, Replica};
 use tokio::sync::oneshot;
 
 pub use metrics::Metrics;
+use new_pods::Offers;
 use runner::{Runner, Shared};
 
 use crate::search::Search;
@@ -51,6 +53,7 @@ pub struct Scheduler {
     metrics: Arc<Metrics>,
     runners: Arc<ClusterRunners<Question>>,
     reviewers: Reviewers,
+    offers: Arc<Offers>,
 }
 
 /// A request that is answered from the snapshot, between two rounds of decisions.
@@ -80,7 +83,7 @@ impl Scheduler {
             read_snapshot(Arc::clone(&asked), cluster, revision, move |snapshot| list_rejections(snapshot, &pod))
         });
 
-        Self { replica, metrics: Arc::default(), runners, reviewers: Arc::new(|_| Ok(None)) }
+        Self { replica, metrics: Arc::default(), runners, reviewers: Arc::new(|_| Ok(None)), offers: Arc::default() }
     }
 
     /// Makes admission review all writes. `reviewers` returns the reviewer of a cluster's webhooks and policies.
@@ -102,12 +105,29 @@ impl Scheduler {
         self.runners.run_now(cluster, RUN_DEADLINE).await
     }
 
+    /// Proposes writes of the controllers of `cluster`. If they create a few Pods, and the cluster's scheduler has nothing
+    /// else to do, it adds the bindings of those Pods to the same log entry.
+    pub fn propose_with_bindings(&self, cluster: &str, proposals: Proposals) {
+        if self.replica.is_active(Feature::ValueCompares) {
+            self.offers.offer(cluster, proposals);
+        } else {
+            proposals.propose();
+        }
+    }
+
+    /// Whether the scheduler of `cluster` would take new Pods now.
+    #[cfg(test)]
+    pub(crate) fn is_waiting(&self, cluster: &str) -> bool {
+        self.offers.is_awaited(cluster)
+    }
+
     /// Keeps the snapshots, and acts on them whenever this replica leads, until `shutdown` completes.
     pub async fn run(self, shutdown: impl Future<Output = ()> + Send) {
         let shared = Shared {
             replica: self.replica.clone(),
             metrics: Arc::clone(&self.metrics),
             reviewers: Arc::clone(&self.reviewers),
+            offers: Arc::clone(&self.offers),
         };
 
         let new = move |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);

@@ -25,6 +25,7 @@ use crate::refusals::{Refusals, same_demands};
 use crate::runtime::attempts::Attempts;
 use crate::runtime::explanations::Explanations;
 use crate::runtime::metrics::PendingPods;
+use crate::runtime::new_pods::Offers;
 use crate::runtime::queue::Queue;
 use crate::runtime::turn::Assumed;
 use crate::runtime::{Metrics, QUESTIONS_MAX, Question, Reviewers};
@@ -33,7 +34,7 @@ use crate::snapshot::Snapshot;
 pub(super) const READ_DEADLINE: Duration = Duration::from_secs(5);
 pub(super) const BUDGET_EXCEEDED: &str = "BudgetExceeded";
 /// The user that the history of changes records for the scheduler's writes.
-const USER: &str = "system:controller:scheduler";
+pub(super) const USER: &str = "system:controller:scheduler";
 const STORAGE: &str = "storage.k8s.io";
 /// The API groups and resources of which the snapshot consists, in the order in which they are listed.
 const KINDS: [(&str, &str); 11] = [
@@ -56,12 +57,13 @@ pub(super) struct Shared {
     pub(super) replica: Replica,
     pub(super) metrics: Arc<Metrics>,
     pub(super) reviewers: Reviewers,
+    pub(super) offers: Arc<Offers>,
 }
 
 pub(super) struct Runner {
     pub(super) shared: Shared,
     /// `None` on a follower.
-    leader: Option<LeaderId>,
+    pub(super) leader: Option<LeaderId>,
     pub(super) inbox: RunnerInbox<Question>,
     questions: Vec<Question>,
     pub(super) cluster: String,
@@ -157,6 +159,9 @@ impl ClusterRunner for Runner {
 
             tokio::select! {
                 biased;
+                Some(offer) = self.shared.offers.receive(&self.cluster), if self.queue.is_quiet() => {
+                    self.bind_new_pods(offer, changes).await?;
+                }
                 pods = self.attempts.receive_answers(), if self.attempts.has_reviews() => self.queue_again(&pods),
                 batch = changes.next() => self.follow(&batch?),
                 written = async { self.writing_events.as_mut().expect("checked").await }, if self.writing_events.is_some() => {
@@ -242,7 +247,7 @@ impl Runner {
 
     /// Whether the snapshot has the scheduler's last write, and all changes from before the last request to schedule
     /// all pending Pods at once (`Scheduler::schedule_now`).
-    fn is_current(&self) -> bool {
+    pub(super) fn is_current(&self) -> bool {
         self.inbox.run_requests.is_reached(self.reached)
     }
 

@@ -69,8 +69,12 @@ async fn a_kept_snapshot_equals_a_listed_one() {
             (_, (key, value)) => write(&key, &value),
         }));
 
-        let shared =
-            Shared { replica: replica.clone(), metrics: Arc::clone(&metrics), reviewers: Arc::new(|_| Ok(None)) };
+        let shared = Shared {
+            replica: replica.clone(),
+            metrics: Arc::clone(&metrics),
+            reviewers: Arc::new(|_| Ok(None)),
+            offers: Arc::default(),
+        };
         let audit = Audit {
             replica: replica.clone(),
             new: Box::new(move |inbox| Runner::new(shared.clone(), "default", inbox)),

@@ -34,7 +34,7 @@ pub(super) const BATCH_BYTES: usize = 512 << 10;
 /// The number of batches in one turn. The snapshot takes no changes from the watch until the turn ends.
 const BATCHES: usize = 8;
 /// After deciding for this long, a runner yields the thread to the runners of other clusters.
-const YIELD_AFTER: Duration = Duration::from_millis(5);
+pub(super) const YIELD_AFTER: Duration = Duration::from_millis(5);
 
 /// The decisions of one batch, and the transactions that write them.
 #[derive(Default)]
@@ -234,12 +234,7 @@ impl Runner {
                 decisions.reserved.pods.push(key);
             }
             Ok(()) if decisions.bound.add(&binding, &self.snapshot, read, now) => {
-                self.assume(Pod {
-                    node: binding.node.as_str().into(),
-                    gpu_ids: binding.gpus.clone(),
-                    replica_index: binding.index.or(pod.replica_index),
-                    ..pod
-                });
+                self.assume(binding.to_bound_pod());
                 decisions.bindings.push(binding);
             }
             Ok(()) | Err(WriteBlocked::Outdated) => self.queue.retry(&key, pod.priority, pod.created, Instant::now()),
@@ -412,7 +407,7 @@ impl Runner {
     /// Reports the bindings, or queues their Pods again if the transaction was rejected. `rejected` then names the
     /// object whose compare failed, if a compare was the cause. Pods that the failed compare does not affect are queued
     /// at once, and the rest after a backoff.
-    fn settle_bindings(&mut self, bindings: Vec<Binding>, rejected: Option<Option<CompareSubject>>) {
+    pub(super) fn settle_bindings(&mut self, bindings: Vec<Binding>, rejected: Option<Option<CompareSubject>>) {
         let metrics = &self.shared.metrics;
         let Some(reason) = rejected else {
             metrics.bound.inc_by(bindings.len() as u64);

@@ -15,7 +15,7 @@ use crate::Scheduler;
 
 /// A webhook that hangs, refuses, mutates or accepts, depending on the name of the Pod.
 #[derive(Debug)]
-struct Webhook;
+pub(super) struct Webhook;
 
 impl Reviewer for Webhook {
     fn wants(&self, _phase: Phase, _action: Action<'_>) -> bool {

@@ -9,6 +9,7 @@ mod affinity;
 mod choice;
 mod counts;
 mod mutants;
+mod new_pods;
 mod preemption;
 mod preferences;
 mod refusals;

@@ -74,7 +74,7 @@ pub(super) async fn run(
         };
         api.replica.describe(json!(about).to_string());
 
-        let _due = tokio::time::timeout(UPDATE_INTERVAL, restart.changed()).await;
+        let _due = tokio::time::timeout(quilt_raft::until_next_check(UPDATE_INTERVAL), restart.changed()).await;
     }
 }
 

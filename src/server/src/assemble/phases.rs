@@ -288,6 +288,9 @@ fn start_controllers(
     let writer = Arc::clone(&api.writer);
     let scheduler = Scheduler::new(api.replica.clone(), Arc::clone(memory))
         .reviewed_by(move |cluster| reviewer_of_controller(&writer, cluster, "system:kube-scheduler"));
+    let binder = scheduler.clone();
+    let controllers =
+        controllers.proposing_through(move |cluster, proposals| binder.propose_with_bindings(cluster, proposals));
 
     let controller_metrics = controllers.metrics();
     let scheduler_metrics = scheduler.metrics();

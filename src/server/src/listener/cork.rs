@@ -1,8 +1,8 @@
 //! [`Cork`] batches the writes that an HTTP/2 connection makes in one poll, much as `TCP_CORK` does.
 //!
 //! h2 flushes after every DATA frame of more than 256 bytes. An event for 100 watches of one connection would take 100
-//! TLS records and system calls, and a list one for every 16 KiB. The frames are collected only until the poll returns, so no frame waits for a future
-//! one.
+//! TLS records and system calls, and a list one for every 16 KiB. The frames are collected only until the poll
+//! returns, so no frame waits for a future one.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

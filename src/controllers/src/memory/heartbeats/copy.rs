@@ -45,6 +45,13 @@ pub(crate) struct TableCopy {
     nodes: BTreeMap<String, Vec<(String, u64, u64)>>,
 }
 
+impl TableCopy {
+    /// Whether nothing but the uptime has changed since the previous copy.
+    pub(crate) fn is_unchanged(&self) -> bool {
+        !self.is_whole && self.clusters.is_empty() && self.nodes.is_empty()
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 struct ClusterCopy {
     silences: Option<Silences>,
@@ -143,6 +150,8 @@ mod tests {
         leader.confirm(6_000, 2_000);
         let copy = leader.make_copy(next, 6_000).expect("leads");
         assert_eq!(copy.nodes["c"], [("a".to_owned(), 5_000, 0)]);
+        assert!(!copy.is_unchanged());
+        assert!(leader.make_copy(copy.next, 6_500).expect("leads").is_unchanged());
 
         follower.take_copy(copy);
         follower.gained(90_000);

@@ -75,8 +75,8 @@ fn find_update<'a>(plan: &'a Plan, key: &Key) -> Option<&'a StoredObject> {
     })
 }
 
-/// Returns the Deployment that controls a set, unless it is large, its sets are large or many, or another of its sets has Pods. The
-/// plans of two sets would both write the Deployment, and one of them would be rejected.
+/// Returns the Deployment that controls a set, unless it is large, its sets are large or many, or another of its sets
+/// has Pods. The plans of two sets would both write the Deployment, and one of them would be rejected.
 fn find_deployment<'a>(view: &View<'a>, set: &Key) -> Option<&'a Object> {
     let set = view.cluster.get(set)?;
     let owner = set.controller()?;

@@ -180,7 +180,7 @@ impl Limits {
 /// completes.
 pub async fn run(limits: Arc<Limits>, stopped: impl Future<Output = ()>) {
     tokio::pin!(stopped);
-    while tokio::time::timeout(RENEW_EVERY, &mut stopped).await.is_err() {
+    while tokio::time::timeout(quilt_raft::until_next_check(RENEW_EVERY), &mut stopped).await.is_err() {
         limits.budgets.renew().await;
     }
 }

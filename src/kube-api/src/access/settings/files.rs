@@ -38,7 +38,7 @@ impl Files {
     /// Waits until one of the files differs from what was read. Never returns if no file was read.
     pub async fn changed(&self) {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(quilt_raft::until_next_check(INTERVAL)).await;
             let files = self.clone();
             // A file system can be slow, so the files are read on a blocking thread.
             if tokio::task::spawn_blocking(move || files.have_changed()).await.unwrap_or(false) {
