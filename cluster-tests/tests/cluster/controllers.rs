@@ -5,10 +5,11 @@
 //! which `...` matches any text. `until` repeats a command until its output matches, and `< NAME` passes one of the
 //! manifests below.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use cluster_tests::cluster::{Cluster, Shape};
 use cluster_tests::kubectl::Kubectl;
 use cluster_tests::transcript;
+use cluster_tests::wait::until;
 
 /// A Deployment that uses more memory than it requests.
 const WEB: &str = r"
@@ -301,4 +302,28 @@ async fn the_scheduler_tells_the_reason_of_each_node() -> Result<()> {
 #[ignore = "needs kubectl"]
 async fn a_policy_protects_a_secret_from_garbage_collection() -> Result<()> {
     replay(PROTECTION).await
+}
+
+/// The scheduler does this only while it is idle, so Pods are replaced until it has.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
+async fn a_replaced_pod_is_bound_together_with_its_creation() -> Result<()> {
+    let cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
+    let kubectl = Kubectl::new(&cluster)?;
+    let admin = cluster.admin(1)?;
+    kubectl.run_with(&["apply", "-f", "-"], WEB).await?;
+
+    until("a Pod is bound in the entry that creates it", || async {
+        kubectl.run(&["delete", "pods", "--selector=app=web", "--wait=false"]).await?;
+        let metrics = admin.get("/api/admin/metrics").await?.expect(200)?;
+        let mut lines = metrics.as_str().unwrap_or_default().lines();
+        let count = lines.find_map(|line| line.strip_prefix("quiltd_scheduler_bound_new_pods_total "));
+        ensure!(count.is_some_and(|count| count != "0"), "the count is {count:?}");
+        Ok(())
+    })
+    .await?;
+
+    kubectl.run(&["rollout", "status", "deployment/web", "--timeout=120s"]).await?;
+    cluster.passed();
+    Ok(())
 }

@@ -45,6 +45,11 @@ impl Refusals {
         }
     }
 
+    /// Whether the work's plans are limited after a refusal.
+    pub(super) fn limits(&self, work: &Work) -> bool {
+        self.0.contains_key(work)
+    }
+
     pub(super) fn allowance(&self, work: &Work, now: Instant) -> Allowance<'_> {
         match self.0.get(work) {
             None => Allowance::default(),

@@ -577,12 +577,20 @@ impl<'a> Runner<'a> {
     }
 
     fn propose_planned(&mut self) {
+        // After a refusal the next one is likely, and the bindings of refused Pods would take a log entry for nothing.
+        let follows_refusal = self.planned.iter().any(|(proposed, _)| self.refusals.limits(&proposed.work));
+
         let mut proposals = Proposals::new(self.shared.replica.clone(), self.leader);
         for (proposed, txn) in self.planned.drain(..) {
             let outcome = proposals.add(txn);
             self.in_flight.push(Box::pin(async move { Done::Plan(proposed, outcome.await) }));
         }
-        (self.shared.propose)(self.cache.cluster.id(), proposals);
+
+        if follows_refusal {
+            proposals.propose();
+        } else {
+            (self.shared.propose)(self.cache.cluster.id(), proposals);
+        }
     }
 
     /// Returns the recorders of Events, the most urgent first.

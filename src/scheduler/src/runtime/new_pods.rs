@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::admission::SchedulingAttempt;
-use crate::bind::{Batch, Binding};
+use crate::bind::{Batch, Binding, CompareSubject};
 use crate::pod::Pod;
 use crate::runtime::runner::{Runner, USER};
 use crate::runtime::turn::YIELD_AFTER;
@@ -34,7 +34,7 @@ pub(super) struct Offer {
     pods: Vec<(Key, Put)>,
 }
 
-/// The runners that wait for an offer, by cluster. The controllers never wait for a runner that is busy.
+/// The runners that wait for an offer, by cluster. A runner that is in a turn gets none.
 #[derive(Default)]
 pub(super) struct Offers(Mutex<HashMap<String, oneshot::Sender<Offer>>>);
 
@@ -147,15 +147,19 @@ impl Runner {
             return Ok(());
         }
 
-        let (txn, _) = batch.finish();
+        let (txn, subjects) = batch.finish();
         let outcome = proposals.add(txn.by(USER));
         proposals.propose();
 
-        if self.failed_compare(outcome.await)?.is_some() {
-            self.shared.metrics.rejected.inc();
-        } else {
+        let Some(failed) = self.failed_compare(outcome.await)? else {
             self.shared.metrics.bound_new.inc_by(bindings.len() as u64);
             self.settle_bindings(bindings, None);
+            return Ok(());
+        };
+
+        // A Pod that was not created is no conflict.
+        if matches!(subjects.get(failed), Some(CompareSubject::Shared(_))) {
+            self.shared.metrics.rejected.inc();
         }
         Ok(())
     }

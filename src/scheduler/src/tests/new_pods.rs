@@ -116,6 +116,7 @@ async fn a_rejected_creation_stores_no_pod_and_takes_no_room() {
     assert!(!fixture.offer(rejected).await);
 
     assert_eq!(list(&fixture.replica, "pods").await.len(), 1);
+    assert_eq!(fixture.scheduler.metrics().rejected.get(), 0);
     assert!(fixture.offer(create([("p1", pod("web")), ("p2", pod("web")), ("p3", pod("web"))])).await);
     assert_eq!(fixture.stop().await, 3);
 }

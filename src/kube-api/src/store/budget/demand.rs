@@ -157,6 +157,17 @@ pub(super) struct Demand {
     pub(super) draws: [i64; Reserve::ALL.len()],
 }
 
+/// Returns the version that `put` replaces, if `txn` compares its value. An earlier transaction of the same log entry may
+/// write that version, so the store need not have it yet.
+fn find_compared_record(txn: &Txn, put: &Put) -> Option<Record> {
+    txn.compares.iter().find_map(|compare| match &compare.condition {
+        Some(compare::Condition::Value(value)) if compare.key == put.key => {
+            Some(Record { value: value.clone(), ..Record::default() })
+        }
+        _ => None,
+    })
+}
+
 fn is_terminating(key: &Key, value: &Bytes) -> bool {
     let record = Record { value: value.clone(), ..Record::default() };
     Head::read(key, &record).is_ok_and(|head| head.deletion_timestamp.is_some())
@@ -191,7 +202,11 @@ impl Demand {
             }
 
             demand.written_bytes += put.amounts().live;
-            let previous = if put.exists == Some(false) { None } else { latest(&put.key) };
+            let previous = match put.exists {
+                Some(false) => None,
+                Some(true) => latest(&put.key).or_else(|| find_compared_record(txn, put.put)),
+                None => latest(&put.key),
+            };
             match previous {
                 Some(previous) => demand.add_update(put, &previous),
                 None => demand.add_creation(put, has_change && put.is_internal(&RECEIPTS)),

@@ -360,3 +360,19 @@ fn the_clusters_of_a_tenant_share_half_of_its_budget_for_finished_pods() {
         );
     }
 }
+
+/// The binding of a Pod that the same log entry creates is judged like that of a stored Pod.
+#[test]
+fn an_update_of_a_compared_value_is_no_creation() {
+    let mut model = Model::new(&json!({"bytes": MIB}));
+    model.repeat(|n| put_record(&key("", "configmaps", &n.to_string()), &object(1_000)));
+    let pod = key("", "pods", "new");
+    let Some(op::Kind::Put(created)) = put_record(&pod, &object(2_000)).kind else { panic!("it is a put") };
+    let admit = |compare| {
+        let txn = Txn::new(vec![compare], vec![put_record(&pod, &object(2_100))]);
+        model.budgets.admit_at(&txn, &|_| None, model.now).map(drop)
+    };
+
+    assert!(admit(Compare::absent(&pod)).is_err());
+    assert!(admit(Compare::written_by(&created)).is_ok());
+}
