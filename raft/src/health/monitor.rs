@@ -71,8 +71,9 @@ impl Monitor {
                 self.log_silent_voters(&mut silent);
             }
 
-            TypeConfig::sleep(until_next_check(STEP)).await;
-            self.count_step(&mut backlog);
+            let pause = until_next_check(STEP);
+            TypeConfig::sleep(pause).await;
+            self.count_time(&mut backlog, pause);
         }
     }
 
@@ -90,7 +91,7 @@ impl Monitor {
                 backlog.add_time((TypeConfig::now() - begun).min(STEP));
                 return index.is_ok();
             }
-            self.count_step(backlog);
+            self.count_time(backlog, STEP);
 
             if step >= SLOW_STEPS {
                 let round_trip = self.peers.majority_round_trip(&self.raft.metrics().borrow_watched());
@@ -104,8 +105,8 @@ impl Monitor {
         true
     }
 
-    fn count_step(&self, backlog: &mut Backlog) {
-        backlog.add_time(STEP);
+    fn count_time(&self, backlog: &mut Backlog, waited: Duration) {
+        backlog.add_time(waited);
         if backlog.is_overdue(self.applied.mark().index) && *self.health.contact.borrow() == Contact::Held {
             self.health.publish(Contact::Behind);
         }
