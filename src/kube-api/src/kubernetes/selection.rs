@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quilt_objects::codec::convert;
 use quilt_objects::kinds::Kind;
 use quilt_objects::views::select::FieldSelector;
@@ -12,6 +13,7 @@ use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::View;
 use quilt_shares::allowance::{self, Exceeded};
 use quilt_values::label_selector::LabelSelector;
+use quilt_values::stored::node_tag;
 use serde_json::Value;
 
 use crate::http::problem::Problem;
@@ -21,6 +23,7 @@ use crate::store::candidates::Candidates;
 
 const NAME: &str = "metadata.name";
 const NAMESPACE: &str = "metadata.namespace";
+const NODE_NAME: &str = "spec.nodeName";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Selection {
@@ -99,6 +102,14 @@ impl Selection {
         }
 
         request.prefix()
+    }
+
+    /// Returns the tag that every selected record under `prefix` has. That is the tag of a node if, like a kubelet, the
+    /// client selects the Pods of that node in all namespaces.
+    pub(crate) fn find_tag(&self, prefix: &KeyPrefix) -> Option<Bytes> {
+        let node = self.fields.required(NODE_NAME).filter(|node| !node.is_empty())?;
+        let all_pods = KeyPrefix::resource(prefix.cluster_part(), "", "pods").ok()?;
+        (*prefix == all_pods).then(|| node_tag(node))
     }
 
     /// Whether the selectors match a record. A corrupt record is an error, so that it is not silently left out.

@@ -98,7 +98,7 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
     let now = Instant::now();
     let end = now + options.timeout.unwrap_or_else(default_timeout);
     let replica = &request.api.replica;
-    let feed = request.api.feeds.open(replica, &prefix, &request.kind, &authorized.cluster.tenant_id);
+    let feed = request.api.feeds.open(replica, &prefix, &interest, &authorized.cluster.tenant_id);
     let candidates = initial.then(|| interest.selection.candidates(request, view, prefix));
     let mut source = ChangeSource::new(feed, interest, from);
 

@@ -2,11 +2,15 @@
 //!
 //! A watcher subscribes with a [`Mailbox`], its queue of changes. The task puts each event into the mailboxes whose
 //! selectors match it, and wakes their watchers. A watcher whose mailbox is closed reads on with a cursor of its own.
+//!
+//! The watchers of the Pods of one node have a feed of their own, which reads only the records with that node's tag. So
+//! the Pods of other nodes wake nothing on their replica.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quilt_objects::kinds::Kind;
 use quilt_proto::{Event, KeyPrefix, Revision};
@@ -30,8 +34,8 @@ const PAUSE_PER_WATCHER: Duration = Duration::from_micros(150);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(25);
 
-/// A key prefix, and the memory address of the kind that selectors are applied to.
-type FeedKey = (KeyPrefix, usize);
+/// A key prefix, a tag, and the memory address of the kind that selectors are applied to.
+type FeedKey = (KeyPrefix, Option<Bytes>, usize);
 
 /// The feeds of a replica. Each exists as long as it has a watcher.
 #[derive(Clone)]
@@ -46,10 +50,13 @@ impl Feeds {
         Self { open: Arc::default(), gate, events }
     }
 
-    /// Returns the feed of a prefix and a kind, and creates it if there is none.
-    pub(super) fn open(&self, replica: &Replica, prefix: &KeyPrefix, kind: &Arc<Kind>, tenant: &str) -> Arc<Feed> {
+    /// Returns the feed for a watcher of `prefix`, and creates it if there is none.
+    pub(super) fn open(&self, replica: &Replica, prefix: &KeyPrefix, interest: &Interest, tenant: &str) -> Arc<Feed> {
+        let tag = interest.selection.find_tag(prefix);
+        let kind = &interest.kind;
+
         let mut feeds = self.open.lock();
-        let entry = feeds.entry(key_of(prefix, kind)).or_default();
+        let entry = feeds.entry(key_of(prefix, tag.as_ref(), kind)).or_default();
         if let Some(feed) = entry.upgrade() {
             return feed;
         }
@@ -59,6 +66,7 @@ impl Feeds {
             backlog: Backlog { pool: Arc::clone(&self.events), tenant: Holder::tenant(tenant) },
             replica: replica.clone(),
             prefix: prefix.clone(),
+            tag,
             kind: Arc::clone(kind),
             task: Mutex::new(None),
         });
@@ -72,8 +80,8 @@ impl Feeds {
     }
 }
 
-fn key_of(prefix: &KeyPrefix, kind: &Arc<Kind>) -> FeedKey {
-    (prefix.clone(), Arc::as_ptr(kind).addr())
+fn key_of(prefix: &KeyPrefix, tag: Option<&Bytes>, kind: &Arc<Kind>) -> FeedKey {
+    (prefix.clone(), tag.cloned(), Arc::as_ptr(kind).addr())
 }
 
 pub(super) struct Feed {
@@ -81,6 +89,7 @@ pub(super) struct Feed {
     pub(super) backlog: Backlog,
     replica: Replica,
     prefix: KeyPrefix,
+    tag: Option<Bytes>,
     /// The kind is kept alive, so that no other kind gets the address in the feed's key.
     kind: Arc<Kind>,
     /// The channel to the task, which starts with the first subscription. It can be unbounded, because a watcher has at
@@ -89,9 +98,12 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    /// Returns a cursor over the events of this feed's prefix after `from`.
+    /// Returns a cursor over the events of this feed's prefix and tag after `from`.
     pub(super) fn read(&self, from: Revision) -> EventStream {
-        self.replica.watch(self.prefix.clone(), from)
+        match &self.tag {
+            Some(tag) => self.replica.watch_tag(self.prefix.clone(), tag.clone(), from),
+            None => self.replica.watch(self.prefix.clone(), from),
+        }
     }
 
     /// Subscribes to the changes after the revision `after`. The mailbox is closed at once if the feed has already
@@ -116,7 +128,7 @@ impl Feed {
 impl Drop for Feed {
     fn drop(&mut self) {
         let mut feeds = self.feeds.open.lock();
-        let key = key_of(&self.prefix, &self.kind);
+        let key = key_of(&self.prefix, self.tag.as_ref(), &self.kind);
 
         // A new watcher may have replaced this feed already.
         if feeds.get(&key).is_some_and(|feed| feed.strong_count() == 0) {

@@ -49,7 +49,7 @@ pub(super) struct Interest {
     pub(super) selection: Selection,
     /// The label selector and the field selector, as the client wrote them.
     selectors: (String, String),
-    kind: Arc<Kind>,
+    pub(super) kind: Arc<Kind>,
 }
 
 impl Interest {

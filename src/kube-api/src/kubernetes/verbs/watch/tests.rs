@@ -17,6 +17,7 @@ use quilt_proto::{ClusterId, Key, KeyPrefix, Op, ReplicaId, Revision, Txn};
 use quilt_raft::{Options, Parts, Replica, WatchError};
 use quilt_shares::Pool;
 use quilt_values::label_selector::LabelSelector;
+use quilt_values::stored::put_built_in;
 use serde_json::{Value, json};
 
 use super::WATCH_EVENTS;
@@ -104,7 +105,8 @@ impl World {
             return;
         }
 
-        let op = object.as_ref().map_or_else(|| Op::delete(&key), |object| Op::put(&key, object.to_string()));
+        let put = |object| Op::from(put_built_in(&key, object, bytes::Bytes::new()));
+        let op = object.as_ref().map_or_else(|| Op::delete(&key), put);
         let mut written = self.replica.watch(KeyPrefix::exact(&key), self.replica.own_view().revision());
         self.replica.propose(Txn::new(Vec::new(), vec![op]), Duration::from_secs(10)).await.expect("stored");
         self.history.push((written.next().await.expect("published").upto, before, object));
@@ -115,11 +117,12 @@ impl World {
             Some(namespace) => KeyPrefix::namespace("default", "", "pods", namespace),
             None => KeyPrefix::resource("default", "", "pods"),
         };
-        let feed = self.feeds.open(&self.replica, &prefix.expect("valid"), &pods(), "t");
+        let interest = interest(labels, fields);
+        let feed = self.feeds.open(&self.replica, &prefix.expect("valid"), &interest, "t");
 
         let in_namespace = namespace.map(|namespace| format!(",metadata.namespace={namespace}")).unwrap_or_default();
         Client {
-            source: ChangeSource::new(feed, interest(labels, fields), from),
+            source: ChangeSource::new(feed, interest, from),
             labels: LabelSelector::parse(labels).expect("valid"),
             fields: FieldSelector::parse_any(&format!("{fields}{in_namespace}")).expect("valid"),
             from,
@@ -269,13 +272,24 @@ async fn subscribe(clients: &mut [Client]) {
     }
 }
 
+#[tokio::test]
+async fn a_watcher_of_a_node_reads_only_the_pods_of_that_node() {
+    let mut world = World::start().await;
+    let mut client = world.watch(None, "", "spec.nodeName=a", world.head());
+
+    for (node, is_read) in [(None, false), (Some("b"), false), (Some("a"), true), (Some("b"), true)] {
+        world.write("n0", "p", Some(pod("n0", "p", &json!({}), node))).await;
+        assert_eq!(client.source.next().now_or_never().is_some(), is_read, "on {node:?}");
+    }
+}
+
 /// An event is compared once with each selector that asks for one of its label or field values, however many watchers
 /// there are.
 #[tokio::test]
 async fn an_event_is_compared_only_with_selectors_that_can_match() {
     let mut world = World::start().await;
-    let by_node = (0..200).map(|node| world.watch(None, "", &format!("spec.nodeName=n{node}"), world.head()));
-    let by_label = (0..200).map(|_| world.watch(None, "app=a", "", world.head()));
+    let by_node = (0..200).map(|node| world.watch(Some("n0"), "", &format!("spec.nodeName=n{node}"), world.head()));
+    let by_label = (0..200).map(|_| world.watch(Some("n0"), "app=a", "", world.head()));
     let mut clients: Vec<_> = by_node.chain(by_label).collect();
     subscribe(&mut clients).await;
 
