@@ -1,5 +1,5 @@
-//! The build script: records the git commit, links the allocator's options, and writes a map of function names for
-//! release builds.
+//! The build script: records the git commit, links the allocator's options, packs relocations, and writes a map of
+//! function names for release builds.
 
 use std::env;
 use std::path::Path;
@@ -7,6 +7,7 @@ use std::process::Command;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     keep_function_names();
+    pack_relocations();
 
     // Pass the C source to the linker. rustc links with the C compiler, which then also compiles that source.
     println!("cargo:rerun-if-changed=src/allocator.c");
@@ -47,4 +48,24 @@ fn keep_function_names() {
     {
         println!("cargo:rustc-link-arg-bins=-Wl,-Map={}/quiltd.map", directory.display());
     }
+}
+
+/// Has the linker pack the table of relocations, which every process reads at its start, from megabytes to kilobytes.
+/// glibc reads such a table from version 2.36 on, so this is done only for a program that uses the glibc of this host.
+fn pack_relocations() {
+    let is_static = env::var("CARGO_CFG_TARGET_FEATURE").is_ok_and(|features| features.contains("crt-static"));
+    let is_for_this_host = env::var_os("TARGET") == env::var_os("HOST");
+    // The linkers for other targets have got the option much later.
+    let has_option = env::var("TARGET").is_ok_and(|target| target == "x86_64-unknown-linux-gnu");
+
+    if has_option && is_for_this_host && !is_static && read_glibc_version().is_some_and(|version| version >= (2, 36)) {
+        println!("cargo:rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
+    }
+}
+
+fn read_glibc_version() -> Option<(u32, u32)> {
+    let output = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?;
+    let text = String::from_utf8(output.stdout).ok()?;
+    let mut numbers = text.trim().strip_prefix("glibc ")?.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
