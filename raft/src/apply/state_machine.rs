@@ -201,8 +201,10 @@ impl Applier {
         listeners.applied.publish(horizon, term, self.machine.hash().halves());
 
         listeners.written.note(&done.events);
-        listeners.hub.publish(std::mem::take(&mut done.events), &done.dropped, revision);
-        listeners.requests.applied(&done.outcomes, self.mark(), &self.machine, began);
+        host::wake_together(|| {
+            listeners.hub.publish(std::mem::take(&mut done.events), &done.dropped, revision);
+            listeners.requests.applied(&done.outcomes, self.mark(), &self.machine, began);
+        });
         listeners.waiters.applied(&done.outcomes);
 
         listeners.applied.statistics.apply.observe_since(began);

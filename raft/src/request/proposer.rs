@@ -316,14 +316,18 @@ impl Proposer {
 
         let (done, receiver) = oneshot::channel();
         let command = Command { kind: Some(command::Kind::Txn(txn)) };
-        if queue.background.is_empty() {
+        let is_first = queue.background.is_empty();
+        if is_first {
             queue.background_alone_at = Some(TypeConfig::now() + BACKGROUND_WAIT);
         }
         let item = QueuedCommand { command, bytes, key: None, fence: Some(leader), done: Some(done), reservation };
         queue.background.push_back((item, claim));
 
         drop(queue);
-        self.wake.notify_one();
+        // A further write does not change when the queue is due.
+        if is_first {
+            self.wake.notify_one();
+        }
         Ok(receiver)
     }
 

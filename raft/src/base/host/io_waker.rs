@@ -4,7 +4,7 @@
 //! A task that is woken by I/O costs only the first wake-up. So while all workers sleep, the Raft thread queues the
 //! task's waker and writes to an eventfd, and a task of the runtime calls the queued wakers.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -23,6 +23,8 @@ use tokio::runtime::{Builder, Runtime};
 thread_local! {
     /// Set on the threads of a runtime from [`build_api_runtime`].
     static CURRENT: OnceCell<Arc<IoWaker>> = const { OnceCell::new() };
+    /// The wake-ups that [`wake_together`] holds back on this thread.
+    static HELD: RefCell<Option<Vec<Arc<TaskWaker>>>> = const { RefCell::new(None) };
 }
 
 struct IoWaker {
@@ -65,23 +67,42 @@ pub(crate) fn wait_for_raft<F: Future + Unpin>(mut future: F) -> impl Future<Out
     })
 }
 
+/// Runs `work`, and only then wakes the tasks in [`wait_for_raft`] whose wait it has ended.
+///
+/// A woken worker often preempts the Raft thread. If the tasks were woken one by one, it would run one of them, send its
+/// response, and fall asleep again each time.
+pub(crate) fn wake_together<T>(work: impl FnOnce() -> T) -> T {
+    let outer = HELD.replace(Some(Vec::new()));
+    let result = work();
+    let mut held = HELD.replace(outer).unwrap_or_default();
+
+    held.retain(|waker| waker.io_waker.queue(&waker.task));
+    for waker in held {
+        waker.io_waker.signal();
+    }
+    result
+}
+
 impl IoWaker {
     fn count_awake(&self, change: isize) {
         self.awake.fetch_add(change, Ordering::Relaxed);
     }
 
-    fn wake(&self, task: &Waker) {
+    /// Queues or wakes a task. Returns whether the caller has to call [`IoWaker::signal`].
+    fn queue(&self, task: &Waker) -> bool {
         // While a worker is busy, it may be that none waits in the I/O driver.
         if self.awake.load(Ordering::Relaxed) > 0 {
-            return task.wake_by_ref();
+            task.wake_by_ref();
+            return false;
         }
 
         let mut queued = self.queued.lock();
-        let is_first = queued.is_empty();
         queued.push(task.clone());
-        drop(queued);
+        queued.len() == 1
+    }
 
-        if is_first && rustix::io::write(&self.event, &1_u64.to_ne_bytes()).is_err() {
+    fn signal(&self) {
+        if rustix::io::write(&self.event, &1_u64.to_ne_bytes()).is_err() {
             self.wake_queued();
         }
     }
@@ -107,7 +128,13 @@ struct TaskWaker {
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        self.io_waker.wake(&self.task);
+        // A thread that ends may wake tasks after its own variables are gone.
+        let held = HELD.try_with(|held| held.borrow_mut().as_mut().map(|held| held.push(Arc::clone(&self))));
+        let is_held = matches!(held, Ok(Some(())));
+
+        if !is_held && self.io_waker.queue(&self.task) {
+            self.io_waker.signal();
+        }
     }
 }
 
@@ -183,12 +210,36 @@ mod tests {
                 wait_until_idle(&runtime);
             }
 
-            for sender in senders {
-                sender.send(()).expect("awaited");
+            let send_all = || senders.into_iter().for_each(|sender| sender.send(()).expect("awaited"));
+            if round % 5 < 2 {
+                wake_together(send_all);
+            } else {
+                send_all();
             }
             for _ in 0..count {
                 finished.recv_timeout(DEADLINE).expect("woken");
             }
+        }
+    }
+
+    #[test]
+    fn tasks_that_are_woken_together_wait_for_the_last() {
+        let runtime = build_runtime();
+        let (done, finished) = mpsc::channel();
+        let senders = [(); 3].map(|()| start_waiting(&runtime, &done));
+        wait_until_idle(&runtime);
+
+        wake_together(|| {
+            for sender in senders {
+                sender.send(()).expect("awaited");
+                wait_until_idle(&runtime);
+            }
+            assert_eq!(HELD.with_borrow(|held| held.as_ref().map(Vec::len)), Some(3));
+            assert!(finished.try_recv().is_err());
+        });
+
+        for _ in 0..3 {
+            finished.recv_timeout(DEADLINE).expect("woken");
         }
     }
 

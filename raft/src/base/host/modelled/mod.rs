@@ -29,6 +29,11 @@ pub(crate) const fn wait_for_raft<F: Future + Unpin>(future: F) -> F {
     future
 }
 
+/// Runs `work`, whose wake-ups need not be held back here.
+pub(crate) fn wake_together<T>(work: impl FnOnce() -> T) -> T {
+    work()
+}
+
 /// Stands in for a replica's threads: here they are the tasks of the replica's host, and end when that host is killed.
 pub(crate) struct Threads {
     host: Host,
