@@ -3,20 +3,25 @@
 //! In one *round* the leader has a quorum confirm that it still leads, and returns its commit index. One round serves
 //! all reads that were waiting when it began; a later read waits for the next round. A follower asks the leader once
 //! per round, over the connection that also carries heartbeats. Correctness depends on no clock.
+//!
+//! With three voters, that follower and the leader are a quorum. So its request, which names its term, is all the
+//! confirmation that the leader needs (decision 96 in `docs/decisions`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::ReadPolicy;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::type_config::TypeConfigExt;
+use openraft::{ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::apply::state_machine::Raft;
 use crate::base::error::ReadError;
-use crate::base::host::{wait_for_raft, watch};
+use crate::base::host::{wait_for_raft, wake_together, watch};
 use crate::base::settings::LEASE_MAX;
-use crate::base::types::TypeConfig;
+use crate::base::types::{LogId, TypeConfig, Vote};
 use crate::request::destination::{Destination, unless_changed};
 use crate::state::applied::Applied;
 use crate::transport::Peers;
@@ -106,12 +111,12 @@ impl ReadIndex {
             };
 
             match round {
-                Ok(index) => {
+                Ok(index) => wake_together(|| {
                     for waiter in waiting {
                         // The caller may have given up.
                         let _ = waiter.send(index);
                     }
-                }
+                }),
                 Err(RoundError::Failed) => {
                     self.waiters.lock().append(&mut waiting);
                     unless_changed(&mut destination, TypeConfig::sleep(RETRY_AFTER)).await;
@@ -124,7 +129,11 @@ impl ReadIndex {
     async fn round(&self, raft: &Raft, peers: &Peers, leader: Option<u64>) -> Result<u64, RoundError> {
         match leader {
             Some(leader) if leader != self.id => {
-                let index = peers.read_index(leader, ROUND_TIMEOUT).await;
+                // Ask openraft itself: its metrics may lack a vote that this replica has already granted.
+                let vote = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|_| RoundError::Stopped)?;
+                let followed_term = find_term_led_by(&vote, leader).unwrap_or(0);
+
+                let index = peers.read_index(leader, followed_term, ROUND_TIMEOUT).await;
                 index.map_err(|error| {
                     tracing::debug!(%error, leader, "read index round failed");
                     RoundError::Failed
@@ -157,6 +166,50 @@ pub(crate) async fn confirm(raft: &Raft) -> Result<u64, RoundError> {
     }
 }
 
+/// Returns the leader's commit index if a follower's request confirms the leadership without heartbeats. `followed_term` is
+/// the term in which that follower has followed this replica after its reads began.
+pub(crate) async fn confirm_with_follower(raft: &Raft, follower: u64, followed_term: u64) -> Option<u64> {
+    let id = raft.server_metrics().borrow_watched().id;
+    let confirming = raft.with_raft_state(move |state| {
+        let leader = LeaderState {
+            id,
+            vote: *state.vote_ref(),
+            committed: state.local_committed().copied(),
+            voters: state.membership_state.effective().get_joint_config(),
+        };
+        leader.confirm_with(follower, followed_term).filter(|_| state.server_state == ServerState::Leader)
+    });
+    confirming.await.ok()?
+}
+
+/// The term of `vote`, if it shows that `leader` has been elected.
+fn find_term_led_by(vote: &Vote, leader: u64) -> Option<u64> {
+    (vote.committed && vote.leader_id.voted_for == leader).then_some(vote.leader_id.term)
+}
+
+/// The state of a leader at one moment.
+#[derive(Clone, Copy)]
+struct LeaderState<'a> {
+    id: u64,
+    vote: Vote,
+    committed: Option<LogId>,
+    /// The voters of each part of the membership. A joint configuration has two parts.
+    voters: &'a [BTreeSet<u64>],
+}
+
+impl LeaderState<'_> {
+    fn confirm_with(&self, follower: u64, followed_term: u64) -> Option<u64> {
+        let term = find_term_led_by(&self.vote, self.id).filter(|term| *term == followed_term)?;
+        // Until the leader has committed an entry of its own term, it does not know all that earlier leaders have committed.
+        let committed = self.committed.filter(|committed| committed.leader_id.term == term)?;
+
+        let has_quorum = |voters: &BTreeSet<u64>| {
+            voters.iter().filter(|voter| [self.id, follower].contains(voter)).count() * 2 > voters.len()
+        };
+        self.voters.iter().all(has_quorum).then_some(committed.index)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use quilt_state::Horizon;
@@ -164,6 +217,36 @@ mod tests {
     use super::*;
     use crate::base::host;
     use crate::disk::parts::Parts;
+
+    #[test]
+    fn a_request_confirms_a_leader_only_in_its_term_and_as_a_quorum() {
+        let three = [BTreeSet::from([1, 2, 3])];
+        let committed = |term| Some(crate::base::types::log_id(term, 40));
+        let leader = LeaderState { id: 1, vote: Vote::new_committed(7, 1), committed: committed(7), voters: &three };
+        assert_eq!(leader.confirm_with(2, 7), Some(40));
+
+        for term in [0, 6, 8] {
+            assert_eq!(leader.confirm_with(2, term), None, "a follower in term {term}");
+        }
+        assert_eq!(leader.confirm_with(4, 7), None, "a learner");
+        assert_eq!(LeaderState { committed: committed(6), ..leader }.confirm_with(2, 7), None, "a new leader");
+        for vote in [Vote::new(7, 1), Vote::new_committed(7, 3), Vote::new(8, 3)] {
+            assert_eq!(LeaderState { vote, ..leader }.confirm_with(2, 7), None, "with the vote {vote}");
+        }
+
+        let cases: [(&[&[u64]], bool); 6] = [
+            (&[&[1, 2]], true),
+            (&[&[1, 2, 3], &[1, 2, 4]], true),
+            (&[&[1, 2, 3, 4]], false),
+            (&[&[1, 2, 3, 4, 5]], false),
+            (&[&[1, 2, 3], &[1, 3, 4]], false),
+            (&[&[2, 3, 4]], false),
+        ];
+        for (parts, is_quorum) in cases {
+            let voters: Vec<BTreeSet<u64>> = parts.iter().map(|part| part.iter().copied().collect()).collect();
+            assert_eq!(LeaderState { voters: &voters, ..leader }.confirm_with(2, 7).is_some(), is_quorum, "{parts:?}");
+        }
+    }
 
     /// A replica is ready after one linearizable read, which waits until the index that the leader returned for that
     /// read is applied.

@@ -23,12 +23,12 @@ use crate::base::duration::{micros, millis};
 use crate::base::host::wall_ms;
 use crate::base::peer::control_frame::Body;
 use crate::base::peer::{
-    AppendReply, AppendRequest, ControlFrame, PingReply, ReadIndexReply, RejoinReply, TransferReply, TransferRequest,
-    VoteReply, Welcome, read_index_reply, rejoin_reply,
+    AppendReply, AppendRequest, ControlFrame, PingReply, ReadIndexReply, ReadIndexRequest, RejoinReply, TransferReply,
+    TransferRequest, VoteReply, Welcome, read_index_reply, rejoin_reply,
 };
 use crate::base::types::TypeConfig;
 use crate::repair::removal;
-use crate::request::read::{RoundError, confirm};
+use crate::request::read::{RoundError, confirm, confirm_with_follower};
 use crate::transport::control::frame::{self, Reader};
 use crate::transport::convert;
 use crate::transport::reach::Reach;
@@ -155,7 +155,7 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
         Body::Vote(request) => Body::VoteReply(handle_vote(service, request).await?),
         Body::PreVote(request) => Body::VoteReply(would_vote(service, &convert::vote_request_in(request)).await?),
         Body::Transfer(request) => Body::TransferReply(handle_transfer(service, request).await?),
-        Body::ReadIndex(_) => Body::ReadIndexReply(handle_read_index(service, peer).await?),
+        Body::ReadIndex(request) => Body::ReadIndexReply(handle_read_index(service, peer, request).await?),
         Body::Rejoin(_) => Body::RejoinReply(rejoin(service, peer).await?),
         Body::Ping(_) => Body::PingReply(build_report(service, peer)),
         _ => return Err("not a request".into()),
@@ -361,9 +361,21 @@ async fn rejoin(service: &Service, peer: u64) -> Result<RejoinReply, String> {
     })
 }
 
-async fn handle_read_index(service: &Service, peer: u64) -> Result<ReadIndexReply, String> {
-    let result = read_index(service).await?;
-    // The heartbeats of this round commit only what the peer had acknowledged, so it may need a commit notice.
+async fn handle_read_index(service: &Service, peer: u64, request: ReadIndexRequest) -> Result<ReadIndexReply, String> {
+    // Correctness does not depend on the lease. But a leader whose heartbeats no quorum answers cannot commit, and must
+    // not confirm the peer's health.
+    let confirmed = if service.lease.holds() {
+        confirm_with_follower(&service.raft, peer, request.followed_term).await
+    } else {
+        None
+    };
+    let result = match confirmed {
+        Some(index) => read_index_reply::Result::ReadIndex(index),
+        None => read_index(service).await?,
+    };
+
+    // The heartbeats of a round commit only what the peer had acknowledged, and a round may have none. So the peer may need
+    // a commit notice.
     if let read_index_reply::Result::ReadIndex(index) = &result
         && let Ok(connection) = service.peers.get(peer)
     {

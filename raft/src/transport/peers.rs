@@ -274,8 +274,8 @@ impl Peers {
         if reply.accepted { Ok(reply) } else { Err(PeerError::NotLeader(to)) }
     }
 
-    pub(crate) async fn read_index(&self, to: u64, timeout: Duration) -> Result<u64, PeerError> {
-        match self.get_leader(to)?.control(Body::ReadIndex(ReadIndexRequest {}), timeout).await? {
+    pub(crate) async fn read_index(&self, to: u64, followed_term: u64, timeout: Duration) -> Result<u64, PeerError> {
+        match self.get_leader(to)?.control(Body::ReadIndex(ReadIndexRequest { followed_term }), timeout).await? {
             Body::ReadIndexReply(ReadIndexReply { result: Some(read_index_reply::Result::ReadIndex(index)) }) => {
                 Ok(index)
             }

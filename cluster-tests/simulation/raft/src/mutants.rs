@@ -122,8 +122,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "late read index dropped",
         "request/read.rs",
-        "peers.read_index(leader, ROUND_TIMEOUT).await",
-        "peers.read_index(leader, Duration::from_millis(500)).await",
+        "peers.read_index(leader, followed_term, ROUND_TIMEOUT).await",
+        "peers.read_index(leader, followed_term, Duration::from_millis(500)).await",
     ),
     mutant("write resent while it is under way", "apply/requests.rs", "!open.is_under_way", "true"),
     mutant("reverted replica votes", "repair/log_guard.rs", "self.is_reverted.swap(true, Ordering::Relaxed)", "true"),
