@@ -329,7 +329,7 @@ impl Hub {
     }
 
     /// Whether `key`, its namespace or its resource is watched. A watch of the whole cluster does not count: it keeps
-    /// an index, and no client waits for it.
+    /// an index, and no client waits for it. Nor does a watch of a tag, so records with tags must not be routine.
     pub(crate) fn is_watched(&self, key: &Key) -> bool {
         let key = key.bytes();
         let ring = self.ring.lock();

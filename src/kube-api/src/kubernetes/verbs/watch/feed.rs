@@ -3,8 +3,8 @@
 //! A watcher subscribes with a [`Mailbox`], its queue of changes. The task puts each event into the mailboxes whose
 //! selectors match it, and wakes their watchers. A watcher whose mailbox is closed reads on with a cursor of its own.
 //!
-//! The watchers of the Pods of one node have a feed of their own, which reads only the records with that node's tag. So
-//! the Pods of other nodes wake nothing on their replica.
+//! On a replica with few kubelets, the watchers of the Pods of one node have a feed of their own, which reads only the
+//! records with that node's tag. So the Pods of other nodes wake nothing there.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -17,7 +17,7 @@ use quilt_proto::{Event, KeyPrefix, Revision};
 use quilt_raft::{EventStream, Replica};
 use quilt_shares::{Holder, Pool};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::backlog::Backlog;
 use super::mailbox::{Mailbox, Member};
@@ -34,6 +34,10 @@ const PAUSE_PER_WATCHER: Duration = Duration::from_micros(150);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(25);
 
+/// The most feeds with a tag. Each reads the history by itself when it has fallen behind, and with more kubelets most
+/// changes of Pods concern the replica anyway.
+pub(super) const TAGGED_MAX: usize = 16;
+
 /// A key prefix, a tag, and the memory address of the kind that selectors are applied to.
 type FeedKey = (KeyPrefix, Option<Bytes>, usize);
 
@@ -41,13 +45,15 @@ type FeedKey = (KeyPrefix, Option<Bytes>, usize);
 #[derive(Clone)]
 pub(crate) struct Feeds {
     open: Arc<Mutex<HashMap<FeedKey, Weak<Feed>>>>,
+    /// Has a permit for each further feed with a tag.
+    tagged: Arc<Semaphore>,
     gate: Arc<Gate>,
     events: Arc<Pool>,
 }
 
 impl Feeds {
     pub(crate) fn new(gate: Arc<Gate>, events: Arc<Pool>) -> Self {
-        Self { open: Arc::default(), gate, events }
+        Self { open: Arc::default(), tagged: Arc::new(Semaphore::new(TAGGED_MAX)), gate, events }
     }
 
     /// Returns the feed for a watcher of `prefix`, and creates it if there is none.
@@ -56,6 +62,12 @@ impl Feeds {
         let kind = &interest.kind;
 
         let mut feeds = self.open.lock();
+        if let Some(feed) = feeds.get(&key_of(prefix, tag.as_ref(), kind)).and_then(Weak::upgrade) {
+            return feed;
+        }
+
+        let permit = tag.as_ref().and_then(|_| Arc::clone(&self.tagged).try_acquire_owned().ok());
+        let tag = tag.filter(|_| permit.is_some());
         let entry = feeds.entry(key_of(prefix, tag.as_ref(), kind)).or_default();
         if let Some(feed) = entry.upgrade() {
             return feed;
@@ -67,6 +79,7 @@ impl Feeds {
             replica: replica.clone(),
             prefix: prefix.clone(),
             tag,
+            _permit: permit,
             kind: Arc::clone(kind),
             task: Mutex::new(None),
         });
@@ -90,6 +103,7 @@ pub(super) struct Feed {
     replica: Replica,
     prefix: KeyPrefix,
     tag: Option<Bytes>,
+    _permit: Option<OwnedSemaphorePermit>,
     /// The kind is kept alive, so that no other kind gets the address in the feed's key.
     kind: Arc<Kind>,
     /// The channel to the task, which starts with the first subscription. It can be unbounded, because a watcher has at

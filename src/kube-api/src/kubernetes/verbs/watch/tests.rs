@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use super::WATCH_EVENTS;
 use super::change::EventType;
-use super::feed::Feeds;
+use super::feed::{Feeds, TAGGED_MAX};
 use super::mailbox::{BYTES_MAX, Mailbox, Member};
 use super::routes::{Interest, Routes};
 use super::source::{ChangeSource, NewChanges};
@@ -281,6 +281,22 @@ async fn a_watcher_of_a_node_reads_only_the_pods_of_that_node() {
         world.write("n0", "p", Some(pod("n0", "p", &json!({}), node))).await;
         assert_eq!(client.source.next().now_or_never().is_some(), is_read, "on {node:?}");
     }
+}
+
+#[tokio::test]
+async fn the_watchers_of_further_nodes_share_a_feed() {
+    let world = World::start().await;
+    let watch = |node: usize| world.watch(None, "", &format!("spec.nodeName=n{node}"), world.head());
+    let share_a_feed = |one: &Client, other: &Client| Arc::ptr_eq(&one.source.feed, &other.source.feed);
+    let all = world.watch(None, "", "", world.head());
+
+    let mut tagged: Vec<_> = (0..TAGGED_MAX).map(watch).collect();
+
+    assert!(!tagged.iter().any(|client| share_a_feed(client, &all)));
+    assert!(share_a_feed(&watch(0), &tagged[0]));
+    assert!(share_a_feed(&watch(TAGGED_MAX), &all));
+    tagged.pop();
+    assert!(!share_a_feed(&watch(TAGGED_MAX), &all));
 }
 
 /// An event is compared once with each selector that asks for one of its label or field values, however many watchers
