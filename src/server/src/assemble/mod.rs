@@ -62,12 +62,19 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     result
 }
 
+/// Starts the threads that serve connections. One CPU is left to the Raft thread (decision 90 in `docs/decisions`).
+fn start_api_threads() -> std::io::Result<Runtime> {
+    let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+    let threads = cpus.saturating_sub(1).max(1);
+    build_api_runtime(Builder::new_multi_thread().worker_threads(threads).enable_all().thread_name("api"))
+}
+
 fn serve_with_repairs(options: &Options, runtimes: Runtimes<'_>, connections: ConnectionLimits) -> anyhow::Result<()> {
     let mut repairs = 0;
     let mut restarted: Option<std::time::Instant> = None;
     loop {
         let started = std::time::Instant::now();
-        let runtime = build_api_runtime(Builder::new_multi_thread().enable_all().thread_name("api"))?;
+        let runtime = start_api_threads()?;
         let result = runtime.block_on(phases::serve(options, runtimes, connections));
         runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
 
