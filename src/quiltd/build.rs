@@ -53,12 +53,19 @@ fn keep_function_names() {
 /// Has the linker pack the table of relocations, which every process reads at its start, from megabytes to kilobytes.
 /// glibc reads such a table from version 2.36 on, so this is done only for a program that uses the glibc of this host.
 fn pack_relocations() {
-    let is_static = env::var("CARGO_CFG_TARGET_FEATURE").is_ok_and(|features| features.contains("crt-static"));
+    let has = |variable, text| env::var_os(variable).is_some_and(|value| value.to_string_lossy().contains(text));
+    let is_static = has("CARGO_CFG_TARGET_FEATURE", "crt-static");
     let is_for_this_host = env::var_os("TARGET") == env::var_os("HOST");
     // The linkers for other targets have got the option much later.
-    let has_option = env::var("TARGET").is_ok_and(|target| target == "x86_64-unknown-linux-gnu");
+    let has_option = has("TARGET", "x86_64-unknown-linux-gnu");
+    let has_other_linker = env::var_os("RUSTC_LINKER").is_some() || has("CARGO_ENCODED_RUSTFLAGS", "link");
 
-    if has_option && is_for_this_host && !is_static && read_glibc_version().is_some_and(|version| version >= (2, 36)) {
+    if has_option
+        && !has_other_linker
+        && is_for_this_host
+        && !is_static
+        && read_glibc_version().is_some_and(|version| version >= (2, 36))
+    {
         println!("cargo:rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
 }
