@@ -319,14 +319,9 @@ const STARTS_MAX: u32 = 8;
 fn estimate_work(request: &KubeRequest, method: &Method, body: &Bytes) -> usize {
     let is_definition = request.kind.group == cluster_kinds::GROUP && request.kind.plural == cluster_kinds::RESOURCE;
     let is_write = !matches!(*method, Method::GET | Method::HEAD);
-
-    match &request.definition {
-        Some(definition) if *method == Method::POST => body.len().saturating_add(definition.work_bytes()),
-        // However short the body is, the schema may be evaluated for a large stored object.
-        Some(_) if is_write => usize::MAX,
-        None if is_write && is_definition => usize::MAX,
-        _ => body.len(),
-    }
+    // Count a write of a CustomResourceDefinition or a custom resource as the most work. However short its body is, it
+    // may evaluate a large schema with all its validation rules.
+    if is_write && (is_definition || request.definition.is_some()) { usize::MAX } else { body.len() }
 }
 
 async fn run_verb(

@@ -41,29 +41,15 @@ fn estimate_memory(definition: &[u8]) -> usize {
     definition.len() + definition.iter().filter(|byte| **byte == b'{').count() * NODE_BYTES
 }
 
-/// Estimates the work of evaluating the schemas of a stored definition, as the length of a body that takes as much work.
-/// CEL rules and regular expressions can take long however short they are.
-fn estimate_work(definition: &[u8]) -> usize {
-    let is_unbounded =
-        [&b"x-kubernetes-validations"[..], b"\"pattern"].iter().any(|word| super::contains(definition, word));
-    if is_unbounded { usize::MAX } else { definition.len() }
-}
-
 /// The version of a definition that a request has read. Everything that the request does is based on it.
 #[derive(Clone, Debug)]
 pub struct DefinitionVersion {
     key: Key,
     revision: Revision,
     schema_since: Revision,
-    work_bytes: usize,
 }
 
 impl DefinitionVersion {
-    /// See [`estimate_work`].
-    pub(crate) const fn work_bytes(&self) -> usize {
-        self.work_bytes
-    }
-
     /// Checks that the definition has not changed in `view`.
     pub fn check(&self, view: &View) -> Result<(), Problem> {
         match view.revision_of(&self.key)? {
@@ -99,7 +85,6 @@ struct ParsedDefinition {
     revision: Revision,
     spec: SpecVersion,
     kinds: Vec<Arc<Kind>>,
-    work_bytes: usize,
 }
 
 /// Identifies a version of a definition's spec. The revision of the definition cannot do that, since many changes
@@ -132,8 +117,7 @@ impl ParsedDefinition {
         let uid = field::text_or_empty(&definition, &["metadata", "uid"]).to_owned();
         let generation = field::int(&definition, &["metadata", "generation"]).unwrap_or_default();
         let before = before.filter(|before| before.uid == uid && before.generation == generation);
-        let spec = before.unwrap_or(SpecVersion { uid, generation, since: revision });
-        Self { revision, spec, kinds, work_bytes: estimate_work(&record.value) }
+        Self { revision, spec: before.unwrap_or(SpecVersion { uid, generation, since: revision }), kinds }
     }
 }
 
@@ -264,12 +248,7 @@ pub fn kinds_of_group(store: &Store, view: &View, cluster: &str, group: &str) ->
             store.definitions.parsed_here(view, &key, revision)?
         };
 
-        let definition = DefinitionVersion {
-            key,
-            revision: parsed.revision,
-            schema_since: parsed.spec.since,
-            work_bytes: parsed.work_bytes,
-        };
+        let definition = DefinitionVersion { key, revision: parsed.revision, schema_since: parsed.spec.since };
         let definition = (!is_pending).then_some(definition);
         found.extend(parsed.kinds.iter().map(|kind| (Arc::clone(kind), definition.clone())));
     }
@@ -315,25 +294,13 @@ pub(crate) async fn find_custom(
     let Some((key, revision)) = find_definition(view, cluster, &path.group, &path.resource)? else { return Ok(None) };
     let parsed = store.definitions.parsed(store, view, &key, revision).await?;
     let kind = parsed.kinds.iter().find(|kind| is_at(kind, &path.group, &path.version, &path.resource));
-    let definition = DefinitionVersion {
-        key,
-        revision: parsed.revision,
-        schema_since: parsed.spec.since,
-        work_bytes: parsed.work_bytes,
-    };
+    let definition = DefinitionVersion { key, revision: parsed.revision, schema_since: parsed.spec.since };
     Ok(kind.map(|kind| (Arc::clone(kind), Some(definition))))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn rules_and_patterns_count_as_the_most_work() {
-        assert_eq!(estimate_work(br#"{"type":"object"}"#), 17);
-        assert_eq!(estimate_work(br#"{"x-kubernetes-validations":[]}"#), usize::MAX);
-        assert_eq!(estimate_work(br#"{"pattern":"a"}"#), usize::MAX);
-    }
 
     fn key(name: &str) -> Key {
         Key::new("c", GROUP, RESOURCE, "", name).expect("valid")
