@@ -92,7 +92,7 @@ pub const MUTANTS: &[Mutant] = &[
     raft("id made in apply", "apply", 1),
     raft("request sent again with another id", "apply", 1),
     raft("outcome forgotten before it was answered", "apply", 1),
-    raft("transaction applied after its expiry", "apply", 26),
+    raft("transaction applied after its expiry", "apply", 9),
     raft("late answer credited to a later append", "reads", 1).under(Fault::IsolateLeader),
     raft("lease read after a pause", "reads", 1),
     raft("follower read without waiting for the read index", "reads", 1),
