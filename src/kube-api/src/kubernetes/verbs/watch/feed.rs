@@ -35,7 +35,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(25);
 
 /// The most feeds with a tag. Each reads the history by itself when it has fallen behind, and with more kubelets most
-/// changes of Pods concern the replica anyway.
+/// changes of Pods concern the replica anyway. Tenants need no shares of this number: a watcher without such a feed gets
+/// the same events from the common one.
 pub(super) const TAGGED_MAX: usize = 16;
 
 /// A key prefix, a tag, and the memory address of the kind that selectors are applied to.
