@@ -32,6 +32,16 @@ impl Compare {
     pub fn written_by(put: &Put) -> Self {
         Self { key: put.key.clone(), condition: Some(compare::Condition::Value(put.value.clone())) }
     }
+
+    /// Returns whether the key exists if the condition holds, or `None` without a condition.
+    #[must_use]
+    pub fn expects_key(&self) -> Option<bool> {
+        Some(match self.condition.as_ref()? {
+            compare::Condition::ModRevision(revision) => *revision != 0,
+            compare::Condition::Exists(exists) => *exists,
+            compare::Condition::Value(_) => true,
+        })
+    }
 }
 
 impl From<Put> for Op {

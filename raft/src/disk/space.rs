@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
-use quilt_proto::{ReplicaId, Txn, compare, op};
+use quilt_proto::{ReplicaId, Txn, op};
 
 use crate::base::host::until_next_check;
 use crate::base::types::TypeConfig;
@@ -258,15 +258,7 @@ fn shrinks_tenant_range(txn: &Txn) -> bool {
 
 /// Whether a put to this key can only update an existing record.
 fn only_updates(txn: &Txn, key: &[u8]) -> bool {
-    txn.compares.iter().any(|compare| {
-        let exists = match compare.condition {
-            Some(compare::Condition::ModRevision(revision)) => revision != 0,
-            Some(compare::Condition::Exists(exists)) => exists,
-            Some(compare::Condition::Value(_)) => true,
-            None => false,
-        };
-        exists && compare.key == key
-    })
+    txn.compares.iter().any(|compare| compare.expects_key() == Some(true) && compare.key == key)
 }
 
 /// Classifies free space with hysteresis: a limit lifts only once the free space exceeds its threshold by a sixteenth,

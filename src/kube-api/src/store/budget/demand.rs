@@ -79,11 +79,7 @@ pub(super) struct Puts<'a>(Vec<KeyedPut<'a>>);
 
 impl<'a> Puts<'a> {
     pub(super) fn from_txn(txn: &'a Txn) -> Self {
-        let compared = txn.compares.iter().filter_map(|compare| match compare.condition.as_ref()? {
-            compare::Condition::ModRevision(revision) => Some((&compare.key, *revision != 0)),
-            compare::Condition::Exists(exists) => Some((&compare.key, *exists)),
-            compare::Condition::Value(_) => Some((&compare.key, true)),
-        });
+        let compared = txn.compares.iter().filter_map(|compare| Some((&compare.key, compare.expects_key()?)));
         let mut compared: Vec<(&Bytes, bool)> = compared.collect();
         compared.sort_unstable();
 
