@@ -60,6 +60,13 @@ enum Act {
         before: u64,
         value: u8,
     },
+    /// Puts a key if it has an expected value. That is the value of the key's last write if `is_last`, even if the key
+    /// is gone.
+    Replace {
+        key: u8,
+        is_last: bool,
+        value: u8,
+    },
     /// Sends the last transaction again, with the same request id.
     Repeat,
     /// Sends a transaction that has expired already.
@@ -99,6 +106,8 @@ fn acts() -> impl Strategy<Value = Vec<(&'static str, Act)>> {
         1 => key.clone().prop_map(|middle| Act::TwoRanges { middle }),
         2 => (key.clone(), any::<bool>(), any::<u8>())
             .prop_map(|(key, expect_present, value)| Act::Guarded { key, expect_present, value }),
+        2 => (key.clone(), any::<bool>(), any::<u8>())
+            .prop_map(|(key, is_last, value)| Act::Replace { key, is_last, value }),
         2 => (key, prop_oneof![3 => Just(0), 1 => 1..4_u64], any::<u8>())
             .prop_map(|(key, before, value)| Act::Swap { key, before, value }),
         1 => Just(Act::Repeat),
@@ -123,9 +132,12 @@ fn things(cluster: &str) -> KeyPrefix {
     KeyPrefix::resource(cluster, "", "things").expect("valid")
 }
 
+fn value_of(number: u8) -> String {
+    format!(r#"{{"metadata":{{"resourceVersion":""}},"v":{number}}}"#)
+}
+
 fn put(key: &Key, value: u8, ttl_ms: u64) -> Op {
-    let value = format!(r#"{{"metadata":{{"resourceVersion":""}},"v":{value}}}"#);
-    Put { key: key.bytes().clone(), value: value.into(), splice_at: 32, ttl_ms, ..Put::default() }.into()
+    Put { key: key.bytes().clone(), value: value_of(value).into(), splice_at: 32, ttl_ms, ..Put::default() }.into()
 }
 
 const fn command_of(kind: command::Kind) -> Command {
@@ -141,6 +153,8 @@ fn parsed(key: &bytes::Bytes) -> Key {
 struct Model {
     /// Revision and expiry of all keys that are not deleted, including expired ones.
     keys: BTreeMap<Key, (u64, u64)>,
+    /// The last put of each key, also of a deleted one.
+    puts: BTreeMap<Key, Put>,
     revision: u64,
     dropped: BTreeSet<String>,
     forgotten: BTreeSet<String>,
@@ -200,7 +214,10 @@ impl Model {
             let holds = match compare.condition.as_ref().expect("every model compare has a condition") {
                 compare::Condition::Exists(wanted) => (found != 0) == *wanted,
                 compare::Condition::ModRevision(wanted) => found == *wanted,
-                compare::Condition::Value(_) => panic!("the model compares no values"),
+                compare::Condition::Value(wanted) => {
+                    let is_active = feature::Feature::ValueCompares.is_active_at(self.feature_level);
+                    is_active && found != 0 && self.puts[&parsed(&compare.key)].value == wanted
+                }
             };
             if !holds {
                 let outcome::Result::Rejected(rejected) = result else {
@@ -223,6 +240,7 @@ impl Model {
                     let expiry = if put.ttl_ms == 0 { 0 } else { at + put.ttl_ms };
                     let revision = self.next();
                     self.keys.insert(parsed(&put.key), (revision, expiry));
+                    self.puts.insert(parsed(&put.key), put.clone());
                 }
                 op::Kind::Delete(delete) => {
                     self.next();
@@ -366,6 +384,12 @@ impl World {
                 let written = self.model.keys.get(&key).map_or(0, |(revision, _)| *revision);
                 let compare = Compare::at(&key, Revision::new(written.saturating_sub(*before)));
                 (vec![compare], vec![put(&key, *value, 0)])
+            }
+            Act::Replace { key: n, is_last, value } => {
+                let key = key(*n);
+                let other = Put { key: key.bytes().clone(), value: value_of(*value).into(), ..Put::default() };
+                let expected = self.model.puts.get(&key).filter(|_| *is_last).unwrap_or(&other);
+                (vec![Compare::written_by(expected)], vec![put(&key, *value, 0)])
             }
             Act::Late => {
                 expires_at_ms = 1;
