@@ -29,6 +29,7 @@ async fn kept_records_equal_stored_ones() {
         for view in views.iter().rev().step_by(9) {
             for key in &keys {
                 assert_eq!(view.get_cached(key).expect("readable"), view.get(key).expect("readable"), "{key:?}");
+                assert_eq!(view.cached_revision_of(key), view.revision_of(key), "{key:?}");
             }
         }
     }

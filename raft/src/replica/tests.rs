@@ -101,6 +101,7 @@ async fn an_earlier_view_does_not_take_a_forgotten_cluster_for_an_empty_one() {
     let key = write_into_cluster(&replica, "gone").await;
     let view = replica.own_view();
     assert!(view.get_cached(&key).expect("readable").is_some());
+    assert!(view.cached_revision_of(&key).expect("readable").is_some());
 
     // The real deletion of a cluster also removes its entry in the directory of clusters, which is stored under the
     // empty cluster name.
@@ -115,6 +116,7 @@ async fn an_earlier_view_does_not_take_a_forgotten_cluster_for_an_empty_one() {
 
     assert!(replica.inner.applied.horizon().dropped.is_empty());
     assert_eq!(view.get_cached(&key), Err(ReadError::Dropped));
+    assert_eq!(view.cached_revision_of(&key), Err(ReadError::Dropped));
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use quilt_proto::{Event, Key, Record, Revision};
 
 /// The most resources whose writes are tracked. If there are more, all are forgotten.
 const RESOURCES_MAX: usize = 16_384;
-/// The most records in the cache. If there are more, all are forgotten.
+/// The most entries of a cache. If there are more, all are forgotten.
 const RECORDS_MAX: usize = 2_048;
 const RECORD_BYTES_MAX: usize = 4 << 10;
 /// Parts of a key that name its resource: cluster, group and resource.
@@ -26,7 +26,9 @@ const SPAN_GAP_MAX: u64 = 32;
 
 pub(crate) struct Recent {
     writes: RwLock<Writes>,
-    records: RwLock<HashMap<Key, CachedRecord>>,
+    records: Cache<Record>,
+    /// The revisions at which records of any size were last written.
+    revisions: Cache<Revision>,
 }
 
 struct Writes {
@@ -56,9 +58,29 @@ fn add_write(spans: &mut Vec<Span>, revision: Revision) {
     spans.push(Span { after: Revision::new(revision.get().saturating_sub(1)), upto: revision });
 }
 
-struct CachedRecord {
-    record: Record,
-    read_at: Revision,
+/// What was read for each key, and the revision at which it was read.
+struct Cache<T>(RwLock<HashMap<Key, (T, Revision)>>);
+
+impl<T: Clone> Cache<T> {
+    fn new() -> Self {
+        Self(RwLock::default())
+    }
+
+    fn get(&self, key: &Key) -> Option<(T, Revision)> {
+        self.0.read().get(key).cloned()
+    }
+
+    fn insert(&self, key: &Key, value: T, read_at: Revision) {
+        let mut entries = self.0.write();
+        if entries.len() >= RECORDS_MAX && !entries.contains_key(key) {
+            entries.clear();
+        }
+        entries.insert(key.clone(), (value, read_at));
+    }
+
+    fn retain(&self, is_kept: impl Fn(&Key) -> bool) {
+        self.0.write().retain(|key, _| is_kept(key));
+    }
 }
 
 /// The part of a key or prefix that names a resource.
@@ -69,7 +91,8 @@ fn resource(key: &[u8]) -> &[u8] {
 
 impl Recent {
     pub(crate) fn new(revision: Revision) -> Self {
-        Self { writes: RwLock::new(Writes { since: revision, spans: BTreeMap::new() }), records: RwLock::default() }
+        let writes = RwLock::new(Writes { since: revision, spans: BTreeMap::new() });
+        Self { writes, records: Cache::new(), revisions: Cache::new() }
     }
 
     /// Records the writes of one batch of applied log entries. Has to be called before a reader can see these writes.
@@ -97,13 +120,18 @@ impl Recent {
     /// state and the snapshot are unknown.
     pub(crate) fn reset(&self, revision: Revision) {
         *self.writes.write() = Writes { since: revision, spans: BTreeMap::new() };
-        self.records.write().clear();
+        self.retain(|_| false);
     }
 
     /// Forgets the cached records of deleted clusters whose rows have been removed from the store. That removal has no
     /// events, so the records would still count as unchanged.
     pub(crate) fn forget_records(&self, clusters: &[String]) {
-        self.records.write().retain(|key, _| clusters.iter().all(|cluster| cluster != key.cluster()));
+        self.retain(|key| clusters.iter().all(|cluster| cluster != key.cluster()));
+    }
+
+    fn retain(&self, is_kept: impl Fn(&Key) -> bool) {
+        self.records.retain(&is_kept);
+        self.revisions.retain(&is_kept);
     }
 
     /// Whether every resource that overlaps `prefix` is unwritten after revision `at`. False if that is not known.
@@ -126,20 +154,28 @@ impl Recent {
 
     /// The record of `key` at revision `at`, if it is cached and known to be the same at that revision.
     pub(crate) fn get(&self, key: &Key, at: Revision) -> Option<Record> {
-        let (record, read_at) = self.records.read().get(key).map(|cached| (cached.record.clone(), cached.read_at))?;
-        self.is_unchanged(key.bytes(), read_at.min(at)).then_some(record)
+        self.read_unchanged(&self.records, key, at)
+    }
+
+    /// Like [`Self::get`], but only the revision at which the record was last written.
+    pub(crate) fn revision_of(&self, key: &Key, at: Revision) -> Option<Revision> {
+        self.read_unchanged(&self.revisions, key, at)
+    }
+
+    fn read_unchanged<T: Clone>(&self, cache: &Cache<T>, key: &Key, at: Revision) -> Option<T> {
+        let (value, read_at) = cache.get(key)?;
+        self.is_unchanged(key.bytes(), read_at.min(at)).then_some(value)
     }
 
     /// Caches a record that was read at revision `at`, if it is small.
     pub(crate) fn keep(&self, key: &Key, record: &Record, at: Revision) {
-        if record.value.len() + record.sealed.len() > RECORD_BYTES_MAX {
-            return;
+        if record.value.len() + record.sealed.len() <= RECORD_BYTES_MAX {
+            self.records.insert(key, record.clone(), at);
         }
+    }
 
-        let mut records = self.records.write();
-        if records.len() >= RECORDS_MAX && !records.contains_key(key) {
-            records.clear();
-        }
-        records.insert(key.clone(), CachedRecord { record: record.clone(), read_at: at });
+    /// Caches that at revision `at`, the last write of `key` was the one at `written_at`.
+    pub(crate) fn keep_revision(&self, key: &Key, written_at: Revision, at: Revision) {
+        self.revisions.insert(key, written_at, at);
     }
 }

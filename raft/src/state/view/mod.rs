@@ -233,6 +233,26 @@ impl View {
         self.read(key.cluster(), self.revision, |view| view.revision_of(key))
     }
 
+    /// Like [`View::revision_of`], for keys that many requests read and that never expire. The answer stays in memory
+    /// until any record of their resource is written.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn cached_revision_of(&self, key: &Key) -> Result<Option<Revision>, ReadError> {
+        if self.pending.is_some() || self.applied.is_dropped(key.cluster()) {
+            return self.revision_of(key);
+        }
+        if let Some(written_at) = self.applied.recent().revision_of(key, self.revision) {
+            return Ok(Some(written_at));
+        }
+
+        let found = self.revision_of(key)?;
+        if let Some(written_at) = found {
+            self.applied.recent().keep_revision(key, written_at, self.revision);
+        }
+        Ok(found)
+    }
+
     /// The live keys under `prefix` in key order, each with the revision at which it was last written.
     ///
     /// # Errors

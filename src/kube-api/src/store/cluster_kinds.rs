@@ -52,7 +52,7 @@ pub struct DefinitionVersion {
 impl DefinitionVersion {
     /// Checks that the definition has not changed in `view`.
     pub fn check(&self, view: &View) -> Result<(), Problem> {
-        match view.revision_of(&self.key)? {
+        match view.cached_revision_of(&self.key)? {
             Some(revision) if revision <= self.revision => Ok(()),
             Some(_) => Err(Problem::definition_changed()),
             None => Err(Problem::no_such_path()),
@@ -271,7 +271,7 @@ pub(crate) fn kinds_of_resource(
 fn find_definition(view: &View, cluster: &str, group: &str, plural: &str) -> Result<Option<(Key, Revision)>, Problem> {
     // A name that is not valid in a key belongs to no definition.
     let Ok(key) = Key::new(cluster, GROUP, RESOURCE, "", &format!("{plural}.{group}")) else { return Ok(None) };
-    Ok(view.revision_of(&key)?.map(|revision| (key, revision)))
+    Ok(view.cached_revision_of(&key)?.map(|revision| (key, revision)))
 }
 
 fn is_at(kind: &Kind, group: &str, version: &str, plural: &str) -> bool {

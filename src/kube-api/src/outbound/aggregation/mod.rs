@@ -10,7 +10,7 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use quilt_objects::rules::custom::ca_bundle;
 use quilt_objects::views::api_services::{Extension, METRICS};
-use quilt_proto::Key;
+use quilt_proto::{Key, Record};
 use quilt_raft::{ReadError, View};
 use quilt_values::{condition, field};
 use serde_json::Value;
@@ -21,7 +21,7 @@ use crate::access::identity::Identity;
 use crate::outbound::allow::HTTPS;
 use crate::outbound::{Delivery, Destination, Outbound, Place, ServicePort, Tls};
 use crate::store::cluster_kinds::is_built_in;
-use crate::store::{ResourceKind, StoredObject, contains, record};
+use crate::store::{ResourceKind, StoredObject, contains, parse, record};
 
 pub(crate) const API_SERVICES: ResourceKind = ResourceKind {
     group: "apiregistration.k8s.io",
@@ -50,6 +50,10 @@ pub(crate) fn is_open(group: &str, version: &str) -> bool {
     group == METRICS || !is_built_in(group, version)
 }
 
+fn may_name_service(record: &Record) -> bool {
+    contains(&record.value, b"\"service\":{")
+}
+
 impl ApiService {
     /// Parses an APIService. Returns `None` unless it names a Service and can serve its group and version.
     fn from_stored(cluster: &str, stored: StoredObject) -> Option<Self> {
@@ -67,13 +71,16 @@ impl ApiService {
 
     /// Returns the APIService that gets the requests for a group and version.
     pub(crate) fn find(view: &View, cluster: &str, group: &str, version: &str) -> Result<Option<Self>, ReadError> {
-        let stored = API_SERVICES.get(view, cluster, "", &format!("{version}.{group}"))?;
-        let found = stored.and_then(|stored| Self::from_stored(cluster, stored));
+        let Some(key) = API_SERVICES.key(cluster, "", &format!("{version}.{group}")) else { return Ok(None) };
+
+        // Every request for a custom resource comes here, and the APIService of its group names no Service.
+        let Some(record) = view.get_cached(&key)?.filter(may_name_service) else { return Ok(None) };
+        let found = Self::from_stored(cluster, parse(&key, &record)?);
         Ok(found.filter(|found| found.extension.group == group && found.gets_requests()))
     }
 
     pub(crate) fn all(view: &View, cluster: &str) -> Result<Vec<Self>, ReadError> {
-        let stored = API_SERVICES.list(view, cluster, |record| contains(&record.value, b"\"service\":{"))?;
+        let stored = API_SERVICES.list(view, cluster, may_name_service)?;
         Ok(stored.into_iter().filter_map(|stored| Self::from_stored(cluster, stored)).collect())
     }
 
