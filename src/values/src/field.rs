@@ -147,7 +147,29 @@ pub fn retain(document: &mut Value, path: &[&str], keep: impl FnMut(&Value) -> b
 
 /// Copies the value at `path` from `source` to `target`. If `source` has none, removes it from `target`.
 pub fn keep(target: &mut Value, source: &Value, path: &[&str]) {
-    set_or_remove(target, path, get(source, path).cloned());
+    let wanted = get(source, path);
+    // Mostly the values are equal already, and comparing is much faster than copying.
+    if wanted.is_none() || get(target, path) != wanted {
+        set_or_remove(target, path, wanted.cloned());
+    }
+}
+
+/// Makes `target` a copy of the map `source`, but leaves its own fields in `ignored`, unless they are null.
+pub fn keep_except(target: &mut Value, source: &Value, ignored: &[&str]) {
+    let mut fields = match target.take() {
+        Value::Object(fields) => fields,
+        _ => Map::new(),
+    };
+    let is_ignored = |key: &str| ignored.contains(&key);
+
+    fields.retain(|key, value| if is_ignored(key) { !value.is_null() } else { source.get(key) == Some(value) });
+    for (key, value) in source.as_object().into_iter().flatten() {
+        if !is_ignored(key) && !fields.contains_key(key) {
+            fields.insert(key.clone(), value.clone());
+        }
+    }
+
+    *target = Value::Object(fields);
 }
 
 /// Estimates the length of a value as JSON. The estimate is never too high.
@@ -206,6 +228,20 @@ mod tests {
         keep(&mut document, &json!({"spec": {"gone": 1}}), &["spec", "gone"]);
         keep(&mut document, &json!({}), &["status"]);
         assert_eq!(document, json!({"spec": {"replicas": 3, "gone": 1, "text": "x"}}));
+    }
+
+    #[test]
+    fn only_ignored_fields_differ_from_the_source() {
+        let source = json!({"same": 1, "changed": 1, "removed": null, "own": 1, "cleared": 1, "omitted": 1});
+        let ignored = ["own", "cleared", "omitted", "new"];
+
+        let mut target = json!({"same": 1, "changed": 2, "added": 2, "own": 2, "cleared": null, "new": 2});
+        keep_except(&mut target, &source, &ignored);
+        assert_eq!(target, json!({"same": 1, "changed": 1, "removed": null, "own": 2, "new": 2}));
+
+        let mut target = json!("no map");
+        keep_except(&mut target, &source, &ignored);
+        assert_eq!(target, json!({"same": 1, "changed": 1, "removed": null}));
     }
 
     /// A list is created with its first item and removed with its last.

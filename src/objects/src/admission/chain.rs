@@ -99,7 +99,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     // written.
     if let (Some(stored), Some(old)) = (request.old, old) {
         apply::keep_times(old, object);
-        if object == old {
+        if object == old && object != stored {
             object.clone_from(stored);
         }
     }

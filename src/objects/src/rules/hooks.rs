@@ -444,14 +444,12 @@ pub fn prepare_for_create(kind: &Kind, object: &mut Value) {
 pub fn prepare_for_update(kind: &Kind, new: &mut Value, old: &Value, part: UpdatedPart) {
     match part {
         UpdatedPart::Status => {
-            let sent = std::mem::replace(new, old.clone());
-            field::keep(new, &sent, &["status"]);
-            field::keep(new, &sent, &["metadata", "managedFields"]);
-
             let leaves = for_kind(kind).status_leaves;
-            for part in STATUS_METADATA.into_iter().filter(|part| !leaves.contains(part)) {
-                field::keep(new, &sent, &["metadata", part]);
-            }
+            let written = STATUS_METADATA.into_iter().filter(|part| !leaves.contains(part));
+            let written: Vec<&str> = written.chain(["managedFields"]).collect();
+
+            field::keep_except(new, old, &["metadata", "status"]);
+            field::keep_except(&mut new["metadata"], &old["metadata"], &written);
         }
         UpdatedPart::EphemeralContainers | UpdatedPart::Resize => {
             let sent = std::mem::replace(new, old.clone());

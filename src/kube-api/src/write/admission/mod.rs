@@ -110,7 +110,7 @@ pub(super) fn plan(
     }
 
     let write_op = match (host.outcome, stored) {
-        (Outcome::Unchanged, Some((old, _))) => return Ok(WritePlan::Unchanged(old.clone())),
+        (Outcome::Unchanged, Some(_)) => return Ok(WritePlan::Unchanged(object)),
         (Outcome::Removed, _) => Op::delete(key),
         _ => records::put(write.store(), write.kind, key, &object)?,
     };
