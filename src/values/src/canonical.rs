@@ -12,6 +12,9 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use serde_json::{Map, Value};
 
+/// The initial capacity of the buffer for an object.
+const USUAL_BYTES: usize = 1024;
+
 #[derive(Debug, thiserror::Error)]
 pub enum CanonicalError {
     #[error("stored object is not JSON")]
@@ -42,10 +45,10 @@ pub fn encode(object: &Value) -> Canonical {
     let object = object.as_object().unwrap_or(&empty);
     let metadata = object.get("metadata").and_then(Value::as_object).unwrap_or(&empty);
 
-    let mut out = Vec::with_capacity(1024);
+    let mut out = Vec::with_capacity(USUAL_BYTES);
     let mut splice_at = 0;
-    write_map(&mut out, object, &["apiVersion", "kind", "metadata"], Some("metadata"), |out| {
-        write_map(out, metadata, &["resourceVersion"], Some("resourceVersion"), |out| {
+    write_map(&mut out, object, &["apiVersion", "kind"], "metadata", |out| {
+        write_map(out, metadata, &[], "resourceVersion", |out| {
             out.push(b'"');
             splice_at = out.len();
             out.push(b'"');
@@ -79,7 +82,7 @@ pub fn encode_unread(object: &Value) -> Canonical {
     let mut out = bytes.strip_suffix(b"}").unwrap_or_default().to_vec();
     // The object always has `metadata`, so a field precedes this comma.
     out.extend_from_slice(br#","apiVersion":"#);
-    write_scalar(&mut out, &version);
+    write_text(&mut out, version);
     out.push(b'}');
 
     Canonical { bytes: out.into(), splice_at }
@@ -88,7 +91,7 @@ pub fn encode_unread(object: &Value) -> Canonical {
 /// Returns the first bytes of a custom resource that is stored in this version.
 fn custom_head(api_version: &str) -> Vec<u8> {
     let mut head = br#"{"apiVersion":"#.to_vec();
-    write_scalar(&mut head, &api_version);
+    write_text(&mut head, api_version);
     head.push(b',');
     head
 }
@@ -104,28 +107,21 @@ pub fn is_in_version(stored: &[u8], api_version: &str) -> bool {
     stored.starts_with(&head) || is_last()
 }
 
-/// Writes `map` sorted and without the keys in `skip`. `write_own` writes the value of the key `own`.
+/// Writes `map` without the keys in `skip`. The key `own` is always written, and `write_own` writes its value.
 fn write_map(
     out: &mut Vec<u8>,
     map: &Map<String, Value>,
     skip: &[&str],
-    own: Option<&str>,
-    write_own: impl FnOnce(&mut Vec<u8>),
+    own: &str,
+    mut write_own: impl FnMut(&mut Vec<u8>),
 ) {
-    let mut entries: Vec<(&str, Option<&Value>)> = map
-        .iter()
-        .map(|(key, value)| (key.as_str(), Some(value)))
-        .filter(|(key, _)| !skip.contains(key))
-        .chain(own.map(|key| (key, None)))
-        .collect();
-    // Sort although `Map` is sorted today: a dependency may switch serde_json to insertion order for the whole build.
-    entries.sort_unstable_by_key(|(key, _)| *key);
+    let entries = map.iter().map(|(key, value)| (key.as_str(), Some(value))).filter(|(key, _)| !skip.contains(key));
+    let before = entries.clone().take_while(|(key, _)| *key < own);
+    let after = entries.skip_while(|(key, _)| *key <= own);
 
-    let mut write_own = Some(write_own);
-    write_entries(out, entries, |out, value| match (value, write_own.take_if(|_| value.is_none())) {
-        (Some(value), _) => write_value(out, value),
-        (None, Some(write)) => write(out),
-        (None, None) => {}
+    write_entries(out, before.chain([(own, None)]).chain(after), |out, value| match value {
+        Some(value) => write_value(out, value),
+        None => write_own(out),
     });
 }
 
@@ -140,16 +136,26 @@ pub(crate) fn write_entries<'a, T>(
         if position > 0 {
             out.push(b',');
         }
-        write_scalar(out, &key);
+        write_text(out, key);
         out.push(b':');
         write(out, value);
     }
     out.push(b'}');
 }
 
+/// Returns the same bytes as `serde_json::to_vec`, in less time.
+#[must_use]
+pub fn to_json(value: &Value) -> Vec<u8> {
+    let mut out = Vec::with_capacity(USUAL_BYTES);
+    write_value(&mut out, value);
+    out
+}
+
 pub fn write_value(out: &mut Vec<u8>, value: &Value) {
     match value {
-        Value::Object(map) => write_map(out, map, &[], None, |_| {}),
+        // A `Map` is sorted. The test `form_is_fixed` fails if a dependency switches serde_json to insertion order.
+        Value::Object(map) => write_entries(out, map.iter().map(|(key, value)| (key.as_str(), value)), write_value),
+        Value::String(text) => write_text(out, text),
         Value::Array(items) => {
             out.push(b'[');
             for (position, item) in items.iter().enumerate() {
@@ -162,6 +168,20 @@ pub fn write_value(out: &mut Vec<u8>, value: &Value) {
         }
         scalar => write_scalar(out, scalar),
     }
+}
+
+fn write_text(out: &mut Vec<u8>, text: &str) {
+    // Without an early exit, the compiler checks many bytes at once.
+    let needs_escapes =
+        text.bytes().fold(false, |found, byte| found | (byte < b' ') | (byte == b'"') | (byte == b'\\'));
+    if needs_escapes {
+        return write_scalar(out, &text);
+    }
+
+    out.reserve(text.len() + 2);
+    out.push(b'"');
+    out.extend_from_slice(text.as_bytes());
+    out.push(b'"');
 }
 
 fn write_scalar(out: &mut Vec<u8>, scalar: &impl serde::Serialize) {
@@ -240,9 +260,9 @@ impl Prefix {
     #[must_use]
     pub fn new(api_version: &str, kind: &str) -> Self {
         let mut out = br#"{"kind":"#.to_vec();
-        write_scalar(&mut out, &kind);
+        write_text(&mut out, kind);
         out.extend_from_slice(br#","apiVersion":"#);
-        write_scalar(&mut out, &api_version);
+        write_text(&mut out, api_version);
         out.push(b',');
 
         Self { served: out.into(), stored: Arc::from(*b"{") }
@@ -291,6 +311,17 @@ mod tests {
         assert_eq!(head, br#"{"kind":"Pod","apiVersion":"v1","#);
         let served: Value = serde_json::from_slice(&[head, tail].concat()).expect("json");
         assert_eq!(served, parse_as("v1", "Pod", &stored).expect("parses"));
+    }
+
+    #[test]
+    fn every_character_is_written_as_serde_writes_it() {
+        for character in ('\0'..='\u{ff}').chain(['\u{2028}', '\u{1f600}']) {
+            for padding in [0, 7, 16, 70] {
+                let text = format!("{}{character}", "x".repeat(padding));
+                let value = json!({text.clone(): [text, 1.5, null, true]});
+                assert_eq!(to_json(&value), serde_json::to_vec(&value).expect("JSON"), "{character:?}");
+            }
+        }
     }
 
     /// Custom resources keep their version, and the offset of the revision accounts for its length.

@@ -26,7 +26,7 @@ pub fn plan(
 }
 
 /// Plans like [`plan`], for a caller that has already read the record at `key`.
-pub(super) fn plan_stored(
+pub(crate) fn plan_stored(
     write: &ObjectWrite<'_>,
     view: &View,
     part: Part,

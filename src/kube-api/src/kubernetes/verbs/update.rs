@@ -8,21 +8,21 @@ use quilt_objects::apply;
 use quilt_objects::rules::unsupported;
 use quilt_raft::View;
 use quilt_values::document::FieldWarning;
-use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::status::{Resource, Status};
+use quilt_values::{canonical, field};
 use serde_json::Value;
 
 use crate::http::negotiate::{Form, Shapes, accept};
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
-use crate::kubernetes::render::{Renderer, include, respond_value, warn};
+use crate::kubernetes::render::{Renderer, include, respond, warn};
 use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::verbs::strategy;
 use crate::kubernetes::{anonymous, body};
 use crate::store::commit::{WriteOutcome, WritePlan};
 use crate::write::admission::Part;
-use crate::write::update::{plan, with_revision};
+use crate::write::update::{plan_stored, with_revision};
 use crate::write::{ObjectWrite, create};
 
 pub(crate) async fn update(request: &KubeRequest, bytes: Bytes, part: Part) -> Result<Response<Body>, Problem> {
@@ -35,13 +35,15 @@ pub(crate) async fn update(request: &KubeRequest, bytes: Bytes, part: Part) -> R
     let mut code = StatusCode::OK;
     let (outcome, warnings) = write_object(request, dry_run, part, |write, view| {
         let may_create = part == Part::Main && strategy::is_created_by_update(write.kind);
-        if may_create && view.revision_of(&write.key(write.name)?)?.is_none() {
+        let key = write.key(write.name)?;
+        let record = view.get(&key)?;
+        if may_create && record.is_none() {
             code = StatusCode::CREATED;
             return create::plan_in_place(write, view, object.clone());
         }
 
         code = StatusCode::OK;
-        plan(write, view, part, &|_| require_version(request, &object).map(|()| object.clone()))
+        plan_stored(write, view, part, &key, record, &|_| require_version(request, &object).map(|()| object.clone()))
     })
     .await?;
 
@@ -121,7 +123,7 @@ pub(crate) fn respond_with_object(
     let object = with_revision(outcome);
     let include_object = include(request.query.get("includeObject"))?;
     let renderer = Renderer::new(request, form, include_object);
-    let mut response = respond_value(code, form.encoding, &renderer.value(&object))?;
+    let mut response = respond(code, form.encoding, canonical::to_json(&renderer.value(&object)).into())?;
     warn(&mut response, warnings);
     Ok(response)
 }
