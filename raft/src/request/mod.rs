@@ -8,6 +8,7 @@
 
 pub(crate) mod contact;
 pub(crate) mod destination;
+mod pacing;
 pub(crate) mod proposer;
 pub(crate) mod read;
 pub(crate) mod request_forwarder;

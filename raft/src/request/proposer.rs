@@ -1,8 +1,8 @@
 //! [`Proposer`]: the leader's side of a write. It batches commands into Raft entries and stamps them with cluster time.
 //!
-//! There is no batching delay: while proposals are in flight, the next batch fills. Each entry is bound to the
-//! leadership under which it was stamped, so cluster time never goes back in the log and a former leader appends
-//! nothing.
+//! A write waits only for entries that are in flight, as [`Pacing`] decides, and meanwhile the next batch fills. Each
+//! entry is bound to the leadership under which it was stamped, so cluster time never goes back in the log and a former
+//! leader appends nothing.
 //!
 //! A *leadership* is the period in which one replica leads in one term. *Cluster time* is the clock that these stamps
 //! define; keys and requests expire by it. A *session* is one process lifetime of a replica, within which that replica
@@ -36,6 +36,7 @@ use crate::base::leader_id::LeaderId;
 use crate::base::types::{EntryBytes, TypeConfig, committed_leader};
 use crate::disk::space::{DISK_RESERVE, Space};
 use crate::election::leadership::Leadership;
+use crate::request::pacing::Pacing;
 use crate::state::applied::Applied;
 use crate::state::clock::Clock;
 use crate::state::meter::{self, Reservation};
@@ -331,6 +332,12 @@ impl Proposer {
         Ok(receiver)
     }
 
+    /// Returns until when the queued writes wait for the entries in flight, if they do.
+    fn find_wait(&self, pacing: &Pacing, in_flight: usize, now: Instant) -> Option<Instant> {
+        let queue = self.queue.lock();
+        pacing.find_wait(in_flight, queue.items.len(), queue.bytes, now)
+    }
+
     /// Takes the next entry to propose. `in_flight` is the number of proposals in flight.
     fn take_next(&self, leader: LeaderId, requests: &Requests, in_flight: usize, now: Instant) -> Option<Proposal> {
         if let Some(background) = self.take_background(leader, in_flight, now) {
@@ -459,14 +466,22 @@ impl Proposer {
     pub(crate) async fn run(self: Arc<Self>, raft: Raft, clock: Arc<Clock>, requests: Arc<Requests>) {
         let mut leadership = self.leadership.clone();
         let mut in_flight = FuturesUnordered::new();
+        let mut pacing = Pacing::default();
         loop {
+            let mut batch_due = None;
             let held = leadership.borrow_and_update().held();
             match held {
                 None => self.clear(&requests),
                 Some(leader) => {
                     while in_flight.len() < IN_FLIGHT_MAX {
-                        let next = self.take_next(leader, &requests, in_flight.len(), TypeConfig::now());
-                        let Some(mut proposal) = next else { break };
+                        let now = TypeConfig::now();
+                        batch_due = self.find_wait(&pacing, in_flight.len(), now);
+                        if batch_due.is_some() {
+                            break;
+                        }
+
+                        let Some(mut proposal) = self.take_next(leader, &requests, in_flight.len(), now) else { break };
+                        pacing.note_proposal(now);
                         let (at_ms, wall_ms) = clock.stamp();
                         proposal.entry.at_ms = at_ms;
                         proposal.entry.wall_ms = wall_ms;
@@ -482,7 +497,7 @@ impl Proposer {
                         in_flight.push(async move {
                             let applied = matches!(result.await, Ok(Ok(_)));
                             drop(reservations);
-                            (applied, keys, done)
+                            (applied, keys, done, now)
                         });
                     }
                 }
@@ -499,17 +514,18 @@ impl Proposer {
             let woken = std::pin::pin!(self.wake.notified());
             let changed = std::pin::pin!(leadership.changed());
             // While a proposal is in flight, background writes wait for that proposal to finish, not for their timer.
-            let background = self.background_due();
-            let background = if held.is_some() && idle { background } else { None };
+            let due = if held.is_some() && idle { self.background_due() } else { batch_due };
             let due = std::pin::pin!(async {
-                match background {
+                match due {
                     Some(at) => TypeConfig::sleep_until(at).await,
                     None => std::future::pending().await,
                 }
             });
 
             match TypeConfig::select4(finished, changed, woken, due).await {
-                Select4::First((applied, keys, done)) => {
+                Select4::First((applied, keys, done, proposed_at)) => {
+                    pacing.note_outcome(TypeConfig::now() - proposed_at);
+
                     let mut queue = self.queue.lock();
                     for key in keys {
                         queue.known.remove(&key);
