@@ -72,9 +72,12 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
 
     let quiltd = workspace.target_directory.join(PROFILE).join("quiltd");
     if !quiltd.exists() {
-        eprintln!("Building quiltd and the benchmark with profile {PROFILE}: about 20 minutes the first time");
+        eprintln!("Building quiltd and the benchmark with profile {PROFILE}: about 25 minutes the first time");
     }
-    let program = build_benchmark(workspace, &["--bin=quiltd"])?;
+    let program = build_benchmark(workspace)?;
+    // Build quiltd by itself, as users do. Together with the benchmark, its dependencies would get the features of the
+    // tests, such as tokio's clock that can be paused.
+    build(workspace, &["--package=quiltd"])?;
 
     let mut benchmark = Command::new(&program);
     benchmark.env("QUILTD_BIN", quiltd).arg(subcommand);
@@ -103,13 +106,15 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
     Err(benchmark.args(arguments).exec()).with_context(|| format!("cannot start {}", program.display()))
 }
 
-/// Builds the benchmark and the further targets of cargo in `more`. Returns the path of the benchmark.
-pub(crate) fn build_benchmark(workspace: &Workspace, more: &[&str]) -> Result<PathBuf> {
-    let library = rocksdb::ensure_compiled(workspace, Target::NATIVE)?;
-    let targets = ["--package=quiltd", "--package=cluster-tests", "--example=bench"];
-    check(workspace.cargo().args(["build", "--locked", "--profile", PROFILE]).args(targets).args(more).envs(library))?;
-
+/// Builds the benchmark, and returns its path.
+pub(crate) fn build_benchmark(workspace: &Workspace) -> Result<PathBuf> {
+    build(workspace, &["--package=quiltd", "--package=cluster-tests", "--example=bench"])?;
     Ok(workspace.target_directory.join(PROFILE).join("examples/bench"))
+}
+
+fn build(workspace: &Workspace, targets: &[&str]) -> Result<()> {
+    let library = rocksdb::ensure_compiled(workspace, Target::NATIVE)?;
+    check(workspace.cargo().args(["build", "--locked", "--profile", PROFILE]).args(targets).envs(library))
 }
 
 /// Describes the build profile, with the settings that the environment overrides.

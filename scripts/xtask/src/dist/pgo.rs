@@ -22,7 +22,7 @@ const TRAINING: [&str; 5] = ["upstream", "--alone", "--quick", "--skip", "failov
 /// Builds a static quiltd for this machine's architecture, and returns its path.
 pub(super) fn build_optimised(workspace: &Workspace) -> Result<PathBuf> {
     let merger = install_profdata(workspace)?;
-    let benchmark = bench::build_benchmark(workspace, &[])?;
+    let benchmark = bench::build_benchmark(workspace)?;
     let work = Tree::create(workspace.target_directory.join("pgo"))?;
 
     // The benchmark ends replicas with SIGKILL. With relocated counters and `%c`, the counts are in the file at all times.
