@@ -148,7 +148,7 @@ pub fn retain(document: &mut Value, path: &[&str], keep: impl FnMut(&Value) -> b
 /// Copies the value at `path` from `source` to `target`. If `source` has none, removes it from `target`.
 pub fn keep(target: &mut Value, source: &Value, path: &[&str]) {
     let wanted = get(source, path);
-    // Mostly the values are equal already, and comparing is much faster than copying.
+    // Mostly the values are equal already, and comparing is much faster than copying. As in Go, -0.0 equals 0.0.
     if wanted.is_none() || get(target, path) != wanted {
         set_or_remove(target, path, wanted.cloned());
     }

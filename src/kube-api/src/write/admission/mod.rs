@@ -110,6 +110,7 @@ pub(super) fn plan(
     }
 
     let write_op = match (host.outcome, stored) {
+        // The chain has given the object the stored resourceVersion too.
         (Outcome::Unchanged, Some(_)) => return Ok(WritePlan::Unchanged(object)),
         (Outcome::Removed, _) => Op::delete(key),
         _ => records::put(write.store(), write.kind, key, &object)?,
