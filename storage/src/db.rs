@@ -29,7 +29,7 @@ pub struct Memory {
 impl Default for Memory {
     fn default() -> Self {
         Self {
-            log_memtable_bytes: 16 << 20,
+            log_memtable_bytes: 12 << 20,
             log_tail_bytes: 4 << 20,
             state_memtable_bytes: 48 << 20,
             block_cache_bytes: 40 << 20,

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::pending::Head;
 
 /// The default size of the cache. The versions share their bytes with the newest events of the watchers.
-const BYTES_MAX: usize = 24 << 20;
+const BYTES_MAX: usize = 12 << 20;
 
 /// Memory for a cached version besides its bytes: slots, record and reference counts.
 const OVERHEAD_BYTES: usize = 400;
