@@ -127,8 +127,8 @@ fn find_literal_paths(source: &str, single_keys: bool) -> Vec<Vec<&str>> {
         LazyLock::new(|| Regex::new(r#"(?:[\w)\]]\[|\.get\(|\.get_mut\()(?<keys>"[^"]*")[\])]"#).unwrap());
 
     let found = PATH.captures_iter(source).chain(KEY.captures_iter(if single_keys { source } else { "" }));
-    // `field::equal_except` takes a list of fields, not a path.
-    let found = found.filter(|found| found.name("function").is_none_or(|name| name.as_str() != "equal_except"));
+    // `field::equal_except` and `field::keep_except` take a list of fields, not a path.
+    let found = found.filter(|found| found.name("function").is_none_or(|name| !name.as_str().ends_with("_except")));
     let keys = found.map(|found| [found.name("root"), found.name("keys")].into_iter().flatten());
     keys.map(|keys| keys.flat_map(|keys| keys.as_str().split('"').skip(1).step_by(2)).collect()).collect()
 }
