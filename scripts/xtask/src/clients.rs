@@ -17,7 +17,7 @@ pub(crate) const VARIABLE: &str = "QUILTD_CLIENTS";
 const LISTS: [&str; 3] = ["requirements.txt", "package.json", "package-lock.json"];
 
 /// Node.js comes from conda-forge, since the packages of Debian and Ubuntu are too old.
-const NODE: &str = "nodejs==24.16.0";
+const NODE: &str = "nodejs==26.10.0";
 
 /// Returns a directory with `python/bin/python`, `python/bin/node` and `javascript/node_modules`.
 pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
