@@ -59,14 +59,15 @@ pub fn example(name: &str) -> Result<PathBuf> {
     }
 }
 
+/// Returns the directory of the profile with which cargo has built `program`, such as `target/debug`.
+pub(crate) fn find_profile_directory(program: &Path) -> Option<&Path> {
+    program.ancestors().find(|directory| directory.join(".cargo-lock").exists())
+}
+
 /// Returns a file in the target directory of this test's own build, after cargo has brought all programs up to date.
 fn build(file: &str) -> Result<PathBuf> {
-    // target/<profile>/<program>, or target/<profile>/deps/<test>-<hash>
     let program = current_exe().context("the program does not know its own path")?;
-    let directory = program.parent().context("a program is in a directory")?;
-    let is_below_profile = directory.ends_with("deps") || directory.ends_with("examples");
-    let profile = if is_below_profile { directory.parent() } else { Some(directory) };
-    let profile = profile.context("it is not in a target directory")?;
+    let profile = find_profile_directory(&program).context("it is not in a target directory")?;
     let artifact = profile.join(file);
     let name = profile.file_name().and_then(OsStr::to_str).unwrap_or("debug");
 

@@ -68,12 +68,7 @@ impl Client {
         if let Credential::Certificate(pem) = &credential {
             builder = builder.identity(reqwest::Identity::from_pem(pem.as_bytes())?);
         }
-        let http = builder
-            .use_rustls_tls()
-            .tls_built_in_root_certs(false)
-            .add_root_certificate(certificate)
-            .no_proxy()
-            .build()?;
+        let http = builder.tls_certs_only([certificate]).no_proxy().build()?;
 
         Ok(Self { http, base: base.to_owned(), ca_pem: ca_pem.to_owned(), credential })
     }

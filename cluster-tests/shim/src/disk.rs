@@ -18,15 +18,20 @@ fn fail(error: c_int) -> c_int {
     -1
 }
 
-/// Replaces a function that opens a file. The C functions take `mode` only with some flags, but the replacement always
-/// passes it on. That is harmless: on the supported machines an omitted argument is a register with arbitrary content,
-/// which the original function ignores.
+/// Whether a call that opens a file with `flags` has the further argument `mode`.
+const fn has_mode(flags: c_int) -> bool {
+    flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE
+}
+
+/// Replaces a function that opens a file.
 macro_rules! opens {
     ($($name:ident;)*) => {$(
         /// # Safety
         /// The caller must meet the requirements of the C library's function.
         #[unsafe(no_mangle)]
-        unsafe extern "C" fn $name(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
+        unsafe extern "C" fn $name(path: *const c_char, flags: c_int, mut rest: ...) -> c_int {
+            // SAFETY: with these flags, the caller has to pass a mode.
+            let mode = if has_mode(flags) { unsafe { rest.next_arg::<mode_t>() } } else { 0 };
             // SAFETY: the caller's arguments are passed on unchanged.
             let descriptor = unsafe { real::$name(path, flags, mode) };
             control::opened(path, flags, descriptor);
@@ -45,7 +50,9 @@ macro_rules! opens_at {
         /// # Safety
         /// The caller must meet the requirements of the C library's function.
         #[unsafe(no_mangle)]
-        unsafe extern "C" fn $name(directory: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
+        unsafe extern "C" fn $name(directory: c_int, path: *const c_char, flags: c_int, mut rest: ...) -> c_int {
+            // SAFETY: with these flags, the caller has to pass a mode.
+            let mode = if has_mode(flags) { unsafe { rest.next_arg::<mode_t>() } } else { 0 };
             // SAFETY: the caller's arguments are passed on unchanged.
             let descriptor = unsafe { real::$name(directory, path, flags, mode) };
             control::opened(path, flags, descriptor);
@@ -104,7 +111,7 @@ fn delay() {
 fn fails() -> bool {
     let Some(word) = word(Word::SyncErrorIn) else { return false };
     let counted = |left: u64| left.checked_sub(1);
-    word.fetch_update(Ordering::SeqCst, Ordering::SeqCst, counted) == Ok(1)
+    word.try_update(Ordering::SeqCst, Ordering::SeqCst, counted) == Ok(1)
 }
 
 /// # Safety
@@ -143,7 +150,7 @@ fn take_space(descriptor: c_int, bytes: u64) -> bool {
         return true;
     }
 
-    let taken = left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
+    let taken = left.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
         if left == UNLIMITED { Some(left) } else { left.checked_sub(bytes) }
     });
     if taken.is_err() {

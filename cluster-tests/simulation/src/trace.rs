@@ -74,7 +74,7 @@ impl Trace {
                 self.mix(&[9, *request]);
                 for Write { key, value, expected } in *writes {
                     let value = value.as_ref().map_or(0, |value| xxh3_64(value));
-                    self.mix(&[xxh3_64(key), value, expected.map_or(u64::MAX, |expected| expected)]);
+                    self.mix(&[xxh3_64(key), value, expected.unwrap_or(u64::MAX)]);
                 }
             }
             Observation::Answered { request, outcome } => {

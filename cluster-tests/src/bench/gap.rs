@@ -106,7 +106,7 @@ async fn write(clients: Vec<Client>, value_bytes: usize, acknowledged: mpsc::Unb
     let mut under_way = JoinSet::new();
     let mut ticks = tokio::time::interval(WRITE_INTERVAL);
 
-    for number in 0_u64.. {
+    for number in 0..=u64::MAX {
         ticks.tick().await;
         for client in &clients {
             let mut client = client.clone();

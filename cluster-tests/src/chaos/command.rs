@@ -108,7 +108,6 @@ fn parse_minutes(text: &str) -> Result<f64, String> {
     minutes.ok_or_else(|| "must be a number of minutes, such as 60 or 0.5".into())
 }
 
-#[must_use]
 pub fn main() -> ExitCode {
     let args = Args::parse();
     if args.list {

@@ -14,7 +14,7 @@ use crate::fault::shim::Shim;
 
 /// Whether this program is where cargo has built it.
 fn is_in_clone() -> bool {
-    current_exe().is_ok_and(|program| program.with_file_name("deps").is_dir())
+    current_exe().is_ok_and(|program| binary::find_profile_directory(&program).is_some())
 }
 
 /// Returns what a user types to start this program.

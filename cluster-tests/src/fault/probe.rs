@@ -93,7 +93,7 @@ impl Probe {
         let seen: Arc<Mutex<Seen>> = Arc::default();
         let shared = Arc::clone(&seen);
         let task = tokio::spawn(async move {
-            for turn in 0_usize.. {
+            for turn in 0..=usize::MAX {
                 let began = Instant::now();
                 let first = write(&clients[turn % clients.len()]).await;
                 let again = match &first {

@@ -228,7 +228,7 @@ impl Shared {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "small and positive")]
         let under_way_max = (total_rate * UNDER_WAY_SECONDS).max(UNDER_WAY_MIN) as usize;
 
-        for number in 0_u32.. {
+        for number in 0..=u32::MAX {
             let due = started + interval * number;
             tokio::time::sleep_until(due.into()).await;
             if self.meter.under_way() >= under_way_max || (self.mix.backs_off && self.meter.latency().is_overloaded()) {

@@ -28,7 +28,7 @@ impl Forward {
     }
 
     async fn get(&self, path: &str) -> Result<String> {
-        let client = reqwest::Client::builder().no_proxy().build()?;
+        let client = reqwest::Client::builder().tls_certs_only([]).no_proxy().build()?;
         let answer = client.get(format!("http://127.0.0.1:{}{path}", self.port)).send().await?;
         Ok(answer.error_for_status()?.text().await?)
     }

@@ -199,7 +199,6 @@ impl Changes {
     }
 
     /// Waits for a `Turn`. The future holds a place in the queue of waiters, so it has to be polled until it completes.
-    #[must_use]
     pub fn take_turn(&self) -> BoxFuture<'static, Turn> {
         let turns = (TypeConfig::now() >= self.urgent_until).then(|| Arc::clone(&self.turns));
         let holder = self.holder.clone();

@@ -88,6 +88,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
             "quilt-api",
             "quilt-controllers",
             "quilt-scheduler",
+            "quilt-network",
             "quilt-agent",
             "quilt-host",
         ],

@@ -313,7 +313,7 @@ mod tests {
     fn the_checked_build_fails_on_each_kind_of_warning() -> Result<()> {
         let directory = tempfile::tempdir()?;
         let source = directory.path().join("main.rs");
-        let results = directory.path().join("debug/deps");
+        let results = directory.path().join("debug/build/main/0123/out");
 
         for (kind, text, warning) in [
             ("--crate-type lib", "/// See [`Vec`].\npub fn run() {}", None),

@@ -155,7 +155,6 @@ impl Cli {
 
 /// Runs this process: its `quiltd` command or, if it was started under the name `etcd` or `kube-apiserver`, the
 /// imitation of that program.
-#[must_use]
 pub fn run(servers: Servers) -> ExitCode {
     // Start a keeper, the process that supervises one container for the agent, without parsing the command line. It has
     // that container's environment, whose `QUILTD_*` variables must not be taken as options of quiltd.

@@ -60,12 +60,12 @@ fn builder() -> reqwest::ClientBuilder {
 /// Builds a client like [`client`] that uses no proxy: for this host's own replica, and for its peers.
 pub fn direct_client(ca_pem: &str, timeout: Duration) -> anyhow::Result<reqwest::Client> {
     let builder = reqwest::Client::builder().no_proxy();
-    Ok(builder.use_preconfigured_tls(tls_config(Some(ca_pem))?).timeout(timeout).build()?)
+    Ok(builder.tls_backend_preconfigured(tls_config(Some(ca_pem))?).timeout(timeout).build()?)
 }
 
 /// Builds a client that trusts only `ca_pem`. Without it, the client trusts no certificate.
 pub fn client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<reqwest::Client> {
-    Ok(builder().use_preconfigured_tls(tls_config(ca_pem)?).timeout(timeout).build()?)
+    Ok(builder().tls_backend_preconfigured(tls_config(ca_pem)?).timeout(timeout).build()?)
 }
 
 /// Builds a client for the replicas at the `given` URLs and for further replicas that they name. It trusts only
@@ -82,7 +82,7 @@ pub fn replicas_client(
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     }
 
-    let client = builder().use_preconfigured_tls(config).connect_timeout(timeout);
+    let client = builder().tls_backend_preconfigured(config).connect_timeout(timeout);
     let client = match limit {
         Limit::Total => client.timeout(timeout),
         Limit::Idle => client.read_timeout(timeout),
@@ -94,7 +94,7 @@ pub fn replicas_client(
 /// Builds a client like [`replicas_client`] for relaying requests unchanged: over HTTP/1.1, without following
 /// redirects, and with a timeout only for connecting.
 pub fn relay_client(ca_pem: Option<&str>, given: &[String], timeout: Duration) -> anyhow::Result<reqwest::Client> {
-    let client = builder().use_preconfigured_tls(replicas_tls(ca_pem, given)?);
+    let client = builder().tls_backend_preconfigured(replicas_tls(ca_pem, given)?);
     Ok(client.connect_timeout(timeout).redirect(reqwest::redirect::Policy::none()).build()?)
 }
 
@@ -114,7 +114,7 @@ fn replicas_tls(ca_pem: Option<&str>, given: &[String]) -> anyhow::Result<rustls
 /// Builds a client that does not verify certificates. The caller must verify the responses by other means.
 pub fn unverified_client(timeout: Duration) -> anyhow::Result<reqwest::Client> {
     let config = quilt_tls::tls_client_with(Arc::new(AcceptedLeaf::Any))?.with_no_client_auth();
-    Ok(builder().use_preconfigured_tls(config).timeout(timeout).build()?)
+    Ok(builder().tls_backend_preconfigured(config).timeout(timeout).build()?)
 }
 
 fn tls_config(ca_pem: Option<&str>) -> anyhow::Result<rustls::ClientConfig> {

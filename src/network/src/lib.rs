@@ -28,6 +28,7 @@ mod stored;
 mod wireguard;
 
 pub use host::firewall::check as check_firewall;
+pub use host::netlink::collect_dump;
 pub use host::routes::list_routes_into;
 pub use host::{Missing, check_host, find_program, is_program, remove_all, search_path};
 pub use layout::{Layout, Settings};

@@ -198,7 +198,7 @@ fn find_closing_bracket(json: &[u8]) -> Option<usize> {
 
         let mut backslashes = u64::from(mark_bytes(block, b'\\')) & !escaped;
         while backslashes != 0 {
-            let first = backslashes & backslashes.wrapping_neg();
+            let first = backslashes.isolate_lowest_one();
             escaped |= first << 1;
             backslashes &= !(first | first << 1);
         }

@@ -76,7 +76,7 @@ impl Network {
     /// Returns a client with connections of its own.
     fn client(&self) -> Result<reqwest::Client> {
         let client = reqwest::Client::builder()
-            .use_preconfigured_tls(self.tls.clone())
+            .tls_backend_preconfigured(self.tls.clone())
             .no_proxy()
             .pool_idle_timeout(None)
             .http2_keep_alive_interval(PING_INTERVAL)

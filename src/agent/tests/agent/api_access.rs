@@ -77,7 +77,7 @@ async fn containers_reach_the_api() {
     let [host, port] = ["KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"].map(|name| environment[name]);
     let authority = reqwest::Certificate::from_pem(plane.authority.pem().as_bytes()).expect("a certificate");
     let ask = async || {
-        let client = reqwest::Client::builder().no_proxy().add_root_certificate(authority.clone());
+        let client = reqwest::Client::builder().no_proxy().tls_certs_only([authority.clone()]);
         let client = client.build().expect("a client");
         client.get(format!("https://{host}:{port}/api")).send().await.expect("an answer").status().as_u16()
     };

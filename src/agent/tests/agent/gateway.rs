@@ -110,7 +110,7 @@ async fn a_request_without_tls_reaches_no_replica() {
     let plane = FakeControlPlane::start(1).await;
     let (gateway, _task) = start_gateway(&plane, None).await;
     let _already_installed = quilt_tls::crypto_provider().install_default();
-    let client = reqwest::Client::builder().no_proxy().build().expect("a client");
+    let client = reqwest::Client::builder().tls_certs_only([]).no_proxy().build().expect("a client");
 
     let response = client.post(format!("http://{gateway}/api")).body("{}").send().await.expect("a response");
 

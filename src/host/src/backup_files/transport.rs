@@ -43,7 +43,7 @@ impl Transport {
         // requests share.
         tls.alpn_protocols.clear();
 
-        let client = reqwest::Client::builder().use_preconfigured_tls(tls).connect_timeout(CONNECT_TIMEOUT);
+        let client = reqwest::Client::builder().tls_backend_preconfigured(tls).connect_timeout(CONNECT_TIMEOUT);
         let client = client.http1_only().pool_idle_timeout(IDLE_TIMEOUT);
         let client = client.no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
 

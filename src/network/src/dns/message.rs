@@ -151,7 +151,7 @@ pub(super) fn refuse(query: &[u8], code: RCODE) -> Vec<u8> {
     let end = question_end(query);
     let mut response = query[..end.unwrap_or(HEADER_BYTES)].to_vec();
     // Keep the opcode and the flag RD (recursion desired), and set QR (response) and RA (recursion available).
-    response[2..4].copy_from_slice(&[query[2] & 0x79 | 0x80, 0x80 | code as u8]);
+    response[2..4].copy_from_slice(&[query[2] & 0x79 | 0x80, 0x80 | u16::from(code) as u8]);
     response[4..HEADER_BYTES].copy_from_slice(&[0, end.is_some().into(), 0, 0, 0, 0, 0, 0]);
     response
 }
@@ -264,5 +264,5 @@ fn record_of(name: Name<'static>, data: RData<'static>) -> ResourceRecord<'stati
 }
 
 const fn edns() -> OPT<'static> {
-    OPT { opt_codes: Vec::new(), udp_packet_size: DATAGRAM_BYTES_MAX, version: 0 }
+    OPT { opt_codes: Vec::new(), udp_packet_size: DATAGRAM_BYTES_MAX, version: 0, flags: 0 }
 }

@@ -16,7 +16,7 @@ use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVxlan};
 use rustix::io::Errno;
 
-use super::netlink::{Netlink, cannot};
+use super::netlink::{Netlink, cannot, collect_dump};
 use super::{Missing, routes, run_tc, set_sysctl, sysctl};
 use crate::layout::{EGRESS_LINK, Layout, VXLAN_ID, VXLAN_LINK, VXLAN_PORT, WIREGUARD_LINK};
 
@@ -126,11 +126,11 @@ pub(crate) struct Uplink {
 }
 
 pub(super) async fn list(netlink: &Netlink) -> Result<Vec<Link>, String> {
-    let links = netlink.link().get().execute().map_ok(|message| (message.header.index, Link::from(message)));
-    let mut links: BTreeMap<u32, Link> = links.try_collect().await.map_err(cannot("list the links"))?;
+    let links = collect_dump(|| netlink.link().dump().execute()).await.map_err(cannot("list the links"))?;
+    let mut links: BTreeMap<u32, Link> =
+        links.into_iter().map(|message| (message.header.index, Link::from(message))).collect();
 
-    let addresses: Vec<_> =
-        netlink.address().get().execute().try_collect().await.map_err(cannot("list the addresses"))?;
+    let addresses = collect_dump(|| netlink.address().dump().execute()).await.map_err(cannot("list the addresses"))?;
     for message in addresses {
         if let Some(link) = links.get_mut(&message.header.index)
             && let Some(address) = find_address(&message)
@@ -142,7 +142,7 @@ pub(super) async fn list(netlink: &Netlink) -> Result<Vec<Link>, String> {
 }
 
 pub(super) async fn find_index(netlink: &Netlink, name: &str) -> Result<u32, String> {
-    let found = netlink.link().get().match_name(name).execute().try_next().await;
+    let found = netlink.link().dump().match_name(name).execute().try_next().await;
     let found = found.map_err(cannot(format!("find the link {name}")))?;
     found.map(|link| link.header.index).ok_or_else(|| format!("there is no link {name}"))
 }
@@ -275,7 +275,7 @@ pub(crate) async fn add_wireguard() -> Result<WireGuardKind, String> {
     let netlink = Netlink::open()?;
     match netlink.link().add(new.link_group(GROUP).build()).execute().await {
         Ok(()) => Ok(WireGuardKind::Kernel),
-        Err(rtnetlink::Error::NetlinkError(refusal)) if -refusal.raw_code() == Errno::OPNOTSUPP.raw_os_error() => {
+        Err(rtnetlink::Error::NetlinkError(refusal)) if -refusal.code == Errno::OPNOTSUPP.raw_os_error() => {
             Ok(WireGuardKind::Tun)
         }
         Err(error) => Err(cannot(format!("add {WIREGUARD_LINK}"))(error)),
@@ -302,7 +302,7 @@ fn find_uplink(links: &[Link], address: Ipv4Addr) -> Result<Uplink, Missing> {
 
 async fn add_address(netlink: &Netlink, link: &str, address: Ipv4Net) -> Result<(), String> {
     let index = find_index(netlink, link).await?;
-    let mut request = netlink.address().add(index, address.addr().into(), address.prefix_len()).replace();
+    let mut request = netlink.address().replace_ip(index, address.addr().into(), address.prefix_len());
     // Set no broadcast address: it would be the address itself, which could then take no connections.
     request.message_mut().attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
     request.execute().await.map_err(cannot(format!("give {link} the address {address}")))
@@ -313,7 +313,8 @@ async fn add_address(netlink: &Netlink, link: &str, address: Ipv4Net) -> Result<
 pub(super) async fn remove(netlink: &Netlink, links: impl Iterator<Item = &Link>) -> Result<(), String> {
     let mut result = Ok(());
     for link in links.filter(|link| link.is_ours()) {
-        let deleted = netlink.link().del(link.index).execute().await.map_err(cannot(format!("delete {}", link.name)));
+        let deleted =
+            netlink.link().del_ifindex(link.index).execute().await.map_err(cannot(format!("delete {}", link.name)));
         result = result.and(deleted);
     }
     result

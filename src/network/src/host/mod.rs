@@ -6,7 +6,7 @@ pub(crate) mod links;
 pub(crate) mod listeners;
 pub(crate) mod messages;
 pub(crate) mod netfilter;
-mod netlink;
+pub(crate) mod netlink;
 pub(crate) mod routes;
 
 use std::env::{split_paths, var_os};

@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use futures::TryStreamExt;
 use ipnet::Ipv4Net;
 use quilt_api_types::network::ClusterNetwork;
-use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::NeighbourFlags;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
+use rtnetlink::{NeighbourMessageBuilder, RouteMessageBuilder};
 use tracing::warn;
 
 use super::links::{self, Uplink, mac_address};
-use super::netlink::{Netlink, cannot};
+use super::netlink::{Netlink, cannot, collect_dump};
 use super::{FORWARDING, Missing, sysctl};
 use crate::layout::{Layout, POD_LINK_PREFIX, VXLAN_LINK, WIREGUARD_LINK, overlaps};
 
@@ -35,9 +35,9 @@ struct Route {
 }
 
 async fn list(netlink: &Netlink) -> Result<Vec<Route>, String> {
-    let any = RouteMessageBuilder::<Ipv4Addr>::new().protocol(RouteProtocol::Unspec).kind(RouteType::Unspec);
-    let all = netlink.route().get(any.build()).execute();
-    let all: Vec<RouteMessage> = all.try_collect().await.map_err(cannot("list the routes"))?;
+    let request =
+        netlink.route().dump().match_family(AddressFamily::Inet).match_table(RouteHeader::RT_TABLE_MAIN.into());
+    let all = collect_dump(|| request.clone().execute()).await.map_err(cannot("list the routes"))?;
     let names: BTreeMap<u32, String> =
         links::list(netlink).await?.into_iter().map(|link| (link.index, link.name)).collect();
 
@@ -106,7 +106,7 @@ pub(crate) async fn apply(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv
 
     let mut result = Ok(());
     for change in plan(layout, uplink, peers, &list(&netlink).await?) {
-        let replace = |route: RouteMessageBuilder<Ipv4Addr>| netlink.route().add(route.build()).replace().execute();
+        let replace = |route: RouteMessageBuilder<Ipv4Addr>| netlink.route().replace(route.build()).execute();
         let done = match change {
             Change::Unreachable(to) => replace(route_to(to).kind(RouteType::Unreachable)).await,
             Change::ToBridge(to) => {
@@ -198,12 +198,12 @@ fn plan(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv4Net, NextHop>, ex
 }
 
 fn route_to(to: Ipv4Net) -> RouteMessageBuilder<Ipv4Addr> {
-    RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(to.network(), to.prefix_len()).protocol(PROTOCOL)
+    RouteMessageBuilder::<Ipv4Addr>::new_static().destination_prefix(to.network(), to.prefix_len()).protocol(PROTOCOL)
 }
 
 async fn delete(netlink: &Netlink, to: Ipv4Net) -> Result<(), rtnetlink::Error> {
-    // `NoWhere` and `Unspec` match every scope and type.
-    netlink.route().del(route_to(to).scope(RouteScope::NoWhere).kind(RouteType::Unspec).build()).execute().await
+    // `Nowhere` and `Unspec` match every scope and type.
+    netlink.route().del(route_to(to).scope(RouteScope::Nowhere).kind(RouteType::Unspec).build()).execute().await
 }
 
 /// Adds the neighbour entries for a tunnel to `peer`.
@@ -211,18 +211,26 @@ async fn delete(netlink: &Netlink, to: Ipv4Net) -> Result<(), rtnetlink::Error> 
 /// The network address of `subnet`, which is the gateway of its route, resolves to the MAC address of the peer's VXLAN
 /// link. Frames for that MAC address are sent to `peer`.
 async fn add_tunnel(netlink: &Netlink, vxlan: u32, subnet: Ipv4Net, peer: Ipv4Addr) -> Result<(), rtnetlink::Error> {
-    let neighbours = netlink.neighbours();
-    let mac = mac_address(subnet);
-    neighbours.add_bridge(vxlan, &mac).flags(NeighbourFlags::Own).destination(peer.into()).replace().execute().await?;
-    neighbours.add(vxlan, subnet.network().into()).link_layer_address(&mac).replace().execute().await
+    let forwarding = build_forwarding_entry(vxlan, subnet).destination(peer.into());
+    netlink.neighbour().replace(forwarding.build()).execute().await?;
+
+    let gateway = build_gateway_entry(vxlan, subnet).link_layer_address(&mac_address(subnet));
+    netlink.neighbour().replace(gateway.build()).execute().await
 }
 
 async fn delete_tunnel(netlink: &Netlink, vxlan: u32, subnet: Ipv4Net) {
-    let neighbours = netlink.neighbours();
-    let forwarding = neighbours.add_bridge(vxlan, &mac_address(subnet)).flags(NeighbourFlags::Own);
-    for mut entry in [neighbours.add(vxlan, subnet.network().into()), forwarding] {
-        let _may_be_gone = neighbours.del(entry.message_mut().clone()).execute().await;
+    for entry in [build_gateway_entry(vxlan, subnet), build_forwarding_entry(vxlan, subnet)] {
+        let _may_be_gone = netlink.neighbour().del(entry.build()).execute().await;
     }
+}
+
+fn build_gateway_entry(vxlan: u32, subnet: Ipv4Net) -> NeighbourMessageBuilder {
+    NeighbourMessageBuilder::new().ifindex(vxlan).destination(subnet.network().into())
+}
+
+fn build_forwarding_entry(vxlan: u32, subnet: Ipv4Net) -> NeighbourMessageBuilder {
+    let entry = NeighbourMessageBuilder::new().family(AddressFamily::Bridge).ifindex(vxlan);
+    entry.link_layer_address(&mac_address(subnet)).flags(NeighbourFlags::Own)
 }
 
 pub(super) async fn remove(netlink: &Netlink) -> Result<(), String> {

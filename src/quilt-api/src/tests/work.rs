@@ -96,7 +96,7 @@ async fn polls_wake_only_for_relevant_changes() {
             }
             parsed_objects::take();
             for round in 0..20 {
-                bind(&plane, &cluster, "n2", &format!("{}-{round}", &what[2..3].to_lowercase())).await;
+                bind(&plane, &cluster, "n2", &format!("{}-{round}", what[2..3].to_lowercase())).await;
                 plane.store(&changed("other", &round.to_string())).await;
             }
             let cost = parsed_objects::take();

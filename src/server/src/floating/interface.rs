@@ -5,12 +5,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use futures::TryStreamExt;
+use futures::FutureExt;
 use ipnet::Ipv4Net;
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::LinkAddr;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage, CacheInfo};
-use rtnetlink::{AddressMessageBuilder, Handle};
+use quilt_network::collect_dump;
+use rtnetlink::Handle;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressCacheInfo, AddressMessage};
 use rustix::thread::{CapabilitySet, capabilities};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -47,7 +48,8 @@ impl Interface {
     /// Opens the interface for `ip`. An error says why this host cannot hold the address.
     pub(super) async fn open(ip: Ipv4Addr) -> anyhow::Result<Self> {
         let (connection, netlink, _) = rtnetlink::new_connection().context("cannot open a netlink socket")?;
-        let connection = AbortOnDropHandle::new(tokio::spawn(connection));
+        // If the connection fails, its requests report the error.
+        let connection = AbortOnDropHandle::new(tokio::spawn(connection.map(drop)));
         let link = find_link(&netlink, ip).await?;
 
         ensure!(
@@ -81,25 +83,24 @@ impl Interface {
 
     /// Adds the address, or renews its [`LIFETIME`].
     pub(super) async fn add_address(&self) -> anyhow::Result<()> {
-        let mut lifetime = CacheInfo::default();
+        let mut lifetime = AddressCacheInfo::default();
         lifetime.ifa_valid = LIFETIME_SECS;
         lifetime.ifa_preferred = LIFETIME_SECS;
 
-        let mut request = self.netlink.address().add(self.link.index, self.ip.into(), PREFIX_LENGTH).replace();
+        let mut request = self.netlink.address().replace_ip(self.link.index, self.ip.into(), PREFIX_LENGTH);
         request.message_mut().attributes.push(AddressAttribute::CacheInfo(lifetime));
         request.execute().await.with_context(|| format!("cannot add it to {}", self.name()))
     }
 
     pub(super) async fn remove_address(&self) {
-        let address = AddressMessageBuilder::<Ipv4Addr>::new().index(self.link.index).address(self.ip, PREFIX_LENGTH);
         // A failure is harmless: the address has expired, or soon will.
-        let _ = self.netlink.address().del(address.build()).execute().await;
+        let _ = self.netlink.address().del_ip(self.link.index, self.ip.into(), PREFIX_LENGTH).execute().await;
     }
 }
 
 async fn find_link(netlink: &Handle, ip: Ipv4Addr) -> anyhow::Result<Link> {
-    let addresses: Vec<AddressMessage> =
-        netlink.address().get().execute().try_collect().await.context("cannot list the addresses of its host")?;
+    let addresses =
+        collect_dump(|| netlink.address().dump().execute()).await.context("cannot list the addresses of its host")?;
     let index = choose_interface(&addresses.iter().filter_map(own_network).collect::<Vec<_>>(), ip)?;
 
     let find = move || {

@@ -124,10 +124,10 @@ fn read_documents(text: &str) -> Result<Result<Vec<YamlDocument>, ScanError>, De
             Err(error) => return Ok(Err(error)),
         };
         match event {
-            Event::DocumentStart(..) => {
+            Event::DocumentStart { .. } => {
                 builder = DocumentBuilder { values, aliased_bytes: builder.aliased_bytes, ..DocumentBuilder::default() }
             }
-            Event::DocumentEnd => {
+            Event::DocumentEnd { .. } => {
                 if let Some((_, first)) = builder.events.first().filter(|(event, _)| !is_empty(event)) {
                     let line = first.line();
                     let value = builder.build_value(&mut 0, &Place::ROOT, 0)?;
@@ -136,11 +136,17 @@ fn read_documents(text: &str) -> Result<Result<Vec<YamlDocument>, ScanError>, De
                 }
                 values = builder.values;
             }
-            Event::Scalar(value, style @ (ScalarStyle::Literal | ScalarStyle::Folded), anchor, tag) => {
+            Event::Scalar {
+                value,
+                style: style @ (ScalarStyle::Literal { .. } | ScalarStyle::Folded { .. }),
+                anchor_id,
+                tag,
+                ..
+            } => {
                 // If the text ends in this block scalar without a line break, the parser adds one. Remove it again.
                 let cut = span.end.byte_offset() == Some(text.len()) && !text.ends_with('\n');
                 let value = if cut { value.trim_end_matches('\n').to_owned().into() } else { value };
-                builder.push(Event::Scalar(value, style, anchor, tag), span.start)?;
+                builder.push(Event::new_scalar(value, style, anchor_id, tag), span.start)?;
             }
             event => builder.push(event, span.start)?,
         }
@@ -161,7 +167,7 @@ fn error_at(text: &str, offset: usize, problem: &str) -> DecodeError {
 
 /// Whether the event is an absent value, which the parser reports as empty text or `~`.
 fn is_empty(event: &Event<'_>) -> bool {
-    matches!(event, Event::Scalar(text, ScalarStyle::Plain, _, None) if text.is_empty() || text == "~")
+    matches!(event, Event::Scalar { value, style, tag: None, .. } if style.is_plain() && matches!(&**value, "" | "~"))
 }
 
 /// The events of one document. An alias reads the events of its target again, so nothing is copied in advance.
@@ -188,10 +194,10 @@ struct DocumentBuilder<'a> {
 impl<'a> DocumentBuilder<'a> {
     fn push(&mut self, event: Event<'a>, at: Marker) -> Result<(), DecodeError> {
         let anchor = match &event {
-            Event::Scalar(_, _, anchor, _) | Event::SequenceStart(_, anchor, _) | Event::MappingStart(_, anchor, _) => {
-                *anchor
-            }
-            Event::Alias(_) | Event::SequenceEnd | Event::MappingEnd => 0,
+            Event::Scalar { anchor_id, .. }
+            | Event::SequenceStart { anchor_id, .. }
+            | Event::MappingStart { anchor_id, .. } => *anchor_id,
+            Event::Alias { .. } | Event::SequenceEnd { .. } | Event::MappingEnd { .. } => 0,
             _ => return Ok(()),
         };
 
@@ -218,17 +224,17 @@ impl<'a> DocumentBuilder<'a> {
         self.count(&event, marker)?;
 
         match event {
-            Event::Scalar(text, style, _, tag) => {
+            Event::Scalar { value: text, style, tag, .. } => {
                 scalar::value(&text, style, tag.as_deref()).map_err(|problem| error(marker, problem))
             }
-            Event::Alias(anchor) => {
+            Event::Alias { anchor_id: anchor, .. } => {
                 let mut target = self.target(anchor, marker)?;
                 self.aliases += 1;
                 let value = self.build_value(&mut target, place, depth);
                 self.aliases -= 1;
                 value
             }
-            Event::SequenceStart(..) => {
+            Event::SequenceStart { .. } => {
                 self.enter(begin, depth)?;
                 let mut items = Vec::new();
                 while !self.take_end(at) {
@@ -288,16 +294,18 @@ impl<'a> DocumentBuilder<'a> {
         let Some((event, marker)) = self.events.get(*at).cloned() else { return Err(DecodeError::NoDocument) };
         *at += 1;
 
-        let is_repeated = self.aliases > 0 || matches!(event, Event::Alias(_));
+        let is_repeated = self.aliases > 0 || matches!(event, Event::Alias { .. });
         let target = match event {
-            Event::Alias(anchor) => self.events.get(self.target(anchor, marker)?).map(|(event, _)| event.clone()),
+            Event::Alias { anchor_id: anchor, .. } => {
+                self.events.get(self.target(anchor, marker)?).map(|(event, _)| event.clone())
+            }
             event => Some(event),
         };
 
         match target {
-            Some(Event::Scalar(text, style, _, tag)) => {
+            Some(Event::Scalar { value: text, style, tag, .. }) => {
                 self.count_aliased(0, if is_repeated { text.len() } else { 0 }, marker)?;
-                let is_merge_key = text == "<<" && style == ScalarStyle::Plain && !tag.as_deref().is_some_and(is_text);
+                let is_merge_key = text == "<<" && style.is_plain() && !tag.as_deref().is_some_and(is_text);
                 Ok((text.into_owned(), is_merge_key, marker))
             }
             _ => Err(error(marker, "a key must be text, not a list or an object")),
@@ -323,7 +331,8 @@ impl<'a> DocumentBuilder<'a> {
 
     /// Whether the innermost list or object ends at `at`. If it does, moves past its end.
     fn take_end(&mut self, at: &mut usize) -> bool {
-        let has_ended = matches!(self.events.get(*at), None | Some((Event::SequenceEnd | Event::MappingEnd, _)));
+        let has_ended =
+            matches!(self.events.get(*at), None | Some((Event::SequenceEnd { .. } | Event::MappingEnd { .. }, _)));
         if has_ended {
             *at += 1;
             self.open.pop();
@@ -338,7 +347,7 @@ impl<'a> DocumentBuilder<'a> {
             return Err(DecodeError::TooMany);
         }
 
-        let bytes = if let Event::Scalar(text, ..) = event { text.len() } else { 0 };
+        let bytes = if let Event::Scalar { value: text, .. } = event { text.len() } else { 0 };
         if self.aliases > 0 { self.count_aliased(1, bytes, marker) } else { Ok(()) }
     }
 

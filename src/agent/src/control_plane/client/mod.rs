@@ -190,7 +190,7 @@ impl ControlPlane {
         let trusted = self.trusted.lock().unwrap_or_else(PoisonError::into_inner);
         let config = tls_config(&trusted, self.replicas.given()).map_err(|error| error.to_string())?;
 
-        let builder = use_proxy(Client::builder()).use_preconfigured_tls(config).http1_only();
+        let builder = use_proxy(Client::builder()).tls_backend_preconfigured(config).http1_only();
         let builder = builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(PAUSE_MAX);
         // By default the kernel would end an upload whose data the replica leaves unread for 30 s while it serves other
         // uploads.

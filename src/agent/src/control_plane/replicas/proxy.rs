@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     fn create_proxy(url: &str) -> EnvironmentProxy {
-        EnvironmentProxy::new(Matcher::builder().https(url).no("10.1.0.0/16,.corp").build())
+        EnvironmentProxy::new(Matcher::builder().https(url).no("10.1.0.0/16,.corp").build_lossy())
     }
 
     #[test]

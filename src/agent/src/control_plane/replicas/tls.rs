@@ -56,7 +56,7 @@ pub fn http_client(authority: &[CertificateDer<'static>], given: &[String]) -> R
     let mut config = tls_config(authority, given).map_err(|error| AgentError::Tls(error.to_string()))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     use_proxy(Client::builder())
-        .use_preconfigured_tls(config)
+        .tls_backend_preconfigured(config)
         .connect_timeout(EXCHANGE_TIMEOUT_MAX)
         .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
         .http2_keep_alive_interval(PING_INTERVAL)

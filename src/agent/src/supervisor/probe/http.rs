@@ -19,7 +19,7 @@ const BODY_BYTES_MAX: usize = 10 << 10;
 /// checks that the server responds.
 static CLIENT: LazyLock<reqwest::Result<reqwest::Client>> = LazyLock::new(|| {
     let builder = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).http1_title_case_headers();
-    builder.danger_accept_invalid_certs(true).redirect(Policy::custom(follow_on_same_host)).referer(false).build()
+    builder.tls_danger_accept_invalid_certs(true).redirect(Policy::custom(follow_on_same_host)).referer(false).build()
 });
 
 /// Sends the request. As with a kubelet, a hook succeeds with any response, and a probe that is redirected to another

@@ -181,7 +181,7 @@ impl FakeControlPlane {
     /// Returns a client for the kubelet endpoint. Its certificate has the common name `name`. Without `issuer` it has
     /// no certificate.
     pub(crate) fn client_named(issuer: Option<&CertifiedIssuer<'static, KeyPair>>, name: &str) -> reqwest::Client {
-        let mut builder = reqwest::Client::builder().no_proxy().http1_only().danger_accept_invalid_certs(true);
+        let mut builder = reqwest::Client::builder().no_proxy().http1_only().tls_danger_accept_invalid_certs(true);
 
         if let Some(issuer) = issuer {
             let mut params = CertificateParams::new(Vec::<String>::new()).expect("params");

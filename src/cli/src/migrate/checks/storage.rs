@@ -88,7 +88,7 @@ pub(in crate::migrate) fn is_retained(volume: &Object) -> bool {
 
 fn find_missing_class(object: &Object, clusters: Clusters<'_>) -> Option<String> {
     let is_static = clusters.old.find_volume(object).is_some_and(|volume| !is_provisioned(volume));
-    let own = Some(&object.value).filter(|_| object.kind() == CLAIM && !is_static);
+    let own = (object.kind() == CLAIM && !is_static).then_some(&object.value);
     let claims = own.into_iter().chain(object.items(&["spec", "volumeClaimTemplates"]));
 
     let classes = claims.map(|claim| field::text_or_empty(claim, &["spec", "storageClassName"]));

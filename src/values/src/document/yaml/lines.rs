@@ -20,14 +20,14 @@ pub fn yaml_line(text: &str, path: &[YamlStep]) -> Option<usize> {
     for next in Parser::new_from_str_with_options(text, options) {
         let (event, span) = next.ok()?;
         match event {
-            Event::DocumentEnd if events.first().is_none_or(|(first, _)| is_empty(first)) => events.clear(),
-            Event::DocumentEnd => break,
-            Event::Scalar(..)
-            | Event::Alias(_)
-            | Event::SequenceStart(..)
-            | Event::SequenceEnd
-            | Event::MappingStart(..)
-            | Event::MappingEnd => events.push((event, span.start.line())),
+            Event::DocumentEnd { .. } if events.first().is_none_or(|(first, _)| is_empty(first)) => events.clear(),
+            Event::DocumentEnd { .. } => break,
+            Event::Scalar { .. }
+            | Event::Alias { .. }
+            | Event::SequenceStart { .. }
+            | Event::SequenceEnd { .. }
+            | Event::MappingStart { .. }
+            | Event::MappingEnd { .. } => events.push((event, span.start.line())),
             _ => {}
         }
     }
@@ -46,29 +46,29 @@ type Events<'a> = [(Event<'a>, usize)];
 /// Returns the event index and the line of the child that `step` selects in the value at `at`.
 fn find_child(events: &Events<'_>, at: usize, step: &YamlStep) -> Option<(usize, usize)> {
     match (&events.get(at)?.0, step) {
-        (Event::MappingStart(..), YamlStep::Key(name)) => {
+        (Event::MappingStart { .. }, YamlStep::Key(name)) => {
             let mut key = at + 1;
             loop {
                 let (event, line) = events.get(key)?;
                 let value = end(events, key);
                 match event {
-                    Event::MappingEnd => return None,
-                    Event::Scalar(text, ..) if **text == **name => return Some((value, *line)),
+                    Event::MappingEnd { .. } => return None,
+                    Event::Scalar { value: text, .. } if **text == **name => return Some((value, *line)),
                     _ => key = end(events, value),
                 }
             }
         }
-        (Event::SequenceStart(..), YamlStep::Index(index)) => {
+        (Event::SequenceStart { .. }, YamlStep::Index(index)) => {
             let mut item = at + 1;
             for _ in 0..*index {
-                if matches!(events.get(item)?.0, Event::SequenceEnd) {
+                if matches!(events.get(item)?.0, Event::SequenceEnd { .. }) {
                     return None;
                 }
                 item = end(events, item);
             }
 
             let (event, line) = events.get(item)?;
-            (!matches!(event, Event::SequenceEnd)).then_some((item, *line))
+            (!matches!(event, Event::SequenceEnd { .. })).then_some((item, *line))
         }
         _ => None,
     }
@@ -81,8 +81,8 @@ fn end(events: &Events<'_>, at: usize) -> usize {
     while let Some((event, _)) = events.get(next) {
         next += 1;
         match event {
-            Event::SequenceStart(..) | Event::MappingStart(..) => depth += 1,
-            Event::SequenceEnd | Event::MappingEnd => depth = depth.saturating_sub(1),
+            Event::SequenceStart { .. } | Event::MappingStart { .. } => depth += 1,
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => depth = depth.saturating_sub(1),
             _ => {}
         }
         if depth == 0 {

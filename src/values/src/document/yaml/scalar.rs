@@ -8,7 +8,7 @@ use serde_saphyr::granit_parser::{ScalarStyle, Tag};
 /// Returns the value of a scalar, or the reason why it is invalid.
 pub(super) fn value(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, String> {
     let Some(tag) = tag else {
-        return if style == ScalarStyle::Plain { parse_plain(text) } else { Ok(text.into()) };
+        return if style.is_plain() { parse_plain(text) } else { Ok(text.into()) };
     };
 
     if tag.suffix_in_namespace("tag:yaml.org,2002:").as_deref() == Some("binary") {

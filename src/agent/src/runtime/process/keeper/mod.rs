@@ -68,7 +68,6 @@ struct Extras {
 }
 
 /// Runs a keeper until its container has exited. `arguments` are those after the name of the program.
-#[must_use]
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     match start(arguments) {
         Ok(code) => code,

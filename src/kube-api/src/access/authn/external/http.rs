@@ -41,7 +41,7 @@ pub(in crate::access::authn) fn certificates(pem: &str) -> Result<Vec<Certificat
 fn builder(tls: ClientConfig) -> ClientBuilder {
     let agent = concat!("quiltd/", env!("CARGO_PKG_VERSION"));
     Client::builder()
-        .use_preconfigured_tls(tls)
+        .tls_backend_preconfigured(tls)
         .no_proxy()
         .user_agent(agent)
         .connect_timeout(CONNECT_TIMEOUT)
