@@ -151,7 +151,10 @@ fn check_manifest(root: &Path, package: &str, path: &Path) -> Result<Vec<String>
     let text = read(path)?;
     let name = shown(root, path);
     let mut errors = Vec::new();
-    if !text.split("[lints]").nth(1).is_some_and(|rest| rest.trim_start().starts_with("workspace = true")) {
+
+    // The crate of the features has no code to lint. It needs a table of its own to allow its unused dependencies.
+    let has_lints = text.split("[lints]").nth(1).is_some_and(|rest| rest.trim_start().starts_with("workspace = true"));
+    if !has_lints && package != crate::features::CRATE {
         errors.push(format!("{name}: has no [lints] workspace = true"));
     }
 
