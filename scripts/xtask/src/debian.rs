@@ -14,6 +14,9 @@ pub(crate) const RELEASE: &str = "trixie";
 /// The release after [`RELEASE`], for programs that should be as new as possible.
 pub(crate) const NEXT_RELEASE: &str = "forky";
 
+/// The release that is the first to get a new version of a program.
+pub(crate) const UNSTABLE: &str = "sid";
+
 const DOWNLOAD: [&str; 3] = ["install", "--download-only", "--no-install-recommends"];
 
 /// Returns the directory of an unpacked package, which may not exist yet.

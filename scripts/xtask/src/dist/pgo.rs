@@ -14,14 +14,14 @@ use super::files::Tree;
 use super::program::{self, Program};
 use crate::runner::check;
 use crate::workspace::Workspace;
-use crate::{bench, conda};
+use crate::{bench, debian};
 
 /// The arguments of the benchmark whose load is counted. Its failovers would count mostly the start of a replica.
 const TRAINING: [&str; 5] = ["upstream", "--alone", "--quick", "--skip", "failover"];
 
 /// Builds a static quiltd for this machine's architecture, and returns its path.
 pub(super) fn build_optimised(workspace: &Workspace) -> Result<PathBuf> {
-    let merger = install_profdata(workspace)?;
+    let merger = Profdata::install(workspace)?;
     let benchmark = bench::build_benchmark(workspace)?;
     let work = Tree::create(workspace.target_directory.join("pgo"))?;
 
@@ -47,21 +47,42 @@ pub(super) fn build_optimised(workspace: &Workspace) -> Result<PathBuf> {
     program::build_static(workspace, Target::NATIVE, Program::Quiltd, &[&optimise])
 }
 
-/// Returns `llvm-profdata` of the compiler's release of LLVM. Another release may not read the counts.
-fn install_profdata(workspace: &Workspace) -> Result<PathBuf> {
-    let compiler = capture_output(workspace.command("rustc").args(["--version", "--verbose"]))?;
-    let version = find_value(&compiler, "LLVM version").context("rustc does not name its version of LLVM")?;
-    let major = version.split('.').next().unwrap_or(version);
+/// `llvm-profdata` of the compiler's release of LLVM, with its libraries. Another release may not read the counts.
+struct Profdata {
+    root: PathBuf,
+    program: PathBuf,
+}
 
-    let programs = conda::ensure("llvm-tools", &[&format!("llvm-tools={major}")])?;
-    Ok(programs.join("llvm-profdata"))
+impl Profdata {
+    fn install(workspace: &Workspace) -> Result<Self> {
+        let compiler = capture_output(workspace.command("rustc").args(["--version", "--verbose"]))?;
+        let version = find_value(&compiler, "LLVM version").context("rustc does not name its version of LLVM")?;
+        let major = version.split('.').next().unwrap_or(version);
+
+        let dir = workspace.target_directory.join("llvm");
+        eprintln!("Downloading LLVM {major} from Debian into {}: about a minute", dir.display());
+        debian::fetch_system(debian::UNSTABLE, &["libc-bin", &format!("llvm-{major}")], &dir)?;
+
+        let root = dir.join("root");
+        let program = root.join(format!("usr/lib/llvm-{major}/bin/llvm-profdata"));
+        Ok(Self { root, program })
+    }
+
+    /// Returns a command that runs it with its own C library, which may be newer than the system's.
+    fn build_command(&self, subcommand: &str) -> Command {
+        let libraries = self.root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
+
+        let mut command = Command::new(self.root.join("usr/bin/ld.so"));
+        command.arg("--library-path").arg(libraries).arg(&self.program).arg(subcommand);
+        command
+    }
 }
 
 /// Converts the files in `counts` into `profile`. Returns the number of calls of the function that was called most.
-fn write_profile(merger: &Path, counts: &Path, profile: &Path) -> Result<u64> {
-    command::run(Command::new(merger).arg("merge").arg("--output").arg(profile).arg(counts))?;
+fn write_profile(merger: &Profdata, counts: &Path, profile: &Path) -> Result<u64> {
+    command::run(merger.build_command("merge").arg("--output").arg(profile).arg(counts))?;
 
-    let summary = capture_output(Command::new(merger).arg("show").arg(profile))?;
+    let summary = capture_output(merger.build_command("show").arg(profile))?;
     let calls = find_value(&summary, "Maximum function count").and_then(|calls| calls.parse().ok());
     calls.with_context(|| format!("llvm-profdata shows no count:\n{summary}"))
 }
