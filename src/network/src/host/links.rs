@@ -125,12 +125,12 @@ pub(crate) struct Uplink {
     pub(crate) pod_mtu: u32,
 }
 
-pub(super) async fn list(netlink: &Netlink) -> Result<Vec<Link>, String> {
-    let links = collect_dump(|| netlink.link().dump().execute()).await.map_err(cannot("list the links"))?;
+pub(super) async fn list() -> Result<Vec<Link>, String> {
+    let links = collect_dump("the links", |netlink| netlink.link().dump().execute()).await?;
     let mut links: BTreeMap<u32, Link> =
         links.into_iter().map(|message| (message.header.index, Link::from(message))).collect();
 
-    let addresses = collect_dump(|| netlink.address().dump().execute()).await.map_err(cannot("list the addresses"))?;
+    let addresses = collect_dump("the addresses", |netlink| netlink.address().dump().execute()).await?;
     for message in addresses {
         if let Some(link) = links.get_mut(&message.header.index)
             && let Some(address) = find_address(&message)
@@ -177,7 +177,7 @@ pub(crate) async fn create(layout: &Layout, directory: &Path, transport: Transpo
         Missing::new(format!("cannot create the links of the node: {error}"), cure)
     };
     let netlink = Netlink::open().map_err(failed)?;
-    let links = list(&netlink).await.map_err(failed)?;
+    let links = list().await.map_err(failed)?;
 
     let node = &layout.node;
     let bridge = node.bridge_name.as_str();
@@ -258,7 +258,7 @@ pub(crate) async fn create(layout: &Layout, directory: &Path, transport: Transpo
 
 /// Returns the index and the kind of the link for WireGuard, if it exists. Fails if another link has its name.
 pub(crate) async fn find_wireguard() -> Result<Option<(u32, WireGuardKind)>, String> {
-    pick_wireguard(&list(&Netlink::open()?).await?)
+    pick_wireguard(&list().await?)
 }
 
 fn pick_wireguard(links: &[Link]) -> Result<Option<(u32, WireGuardKind)>, String> {

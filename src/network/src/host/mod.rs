@@ -81,7 +81,7 @@ pub async fn remove_all(directory: &Path) -> Result<(), Missing> {
 
     let remove = async {
         let netlink = netlink::Netlink::open()?;
-        let links = links::list(&netlink).await?;
+        let links = links::list().await?;
         let owner = links::owner(&links);
         if owner.is_none_or(|owner| owner == links::alias(directory)) {
             let _lock = wait_for_lock().await?;

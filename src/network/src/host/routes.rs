@@ -11,7 +11,7 @@ use rtnetlink::packet_route::neighbour::NeighbourFlags;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
-use rtnetlink::{NeighbourMessageBuilder, RouteMessageBuilder};
+use rtnetlink::{Handle, NeighbourMessageBuilder, RouteMessageBuilder};
 use tracing::warn;
 
 use super::links::{self, Uplink, mac_address};
@@ -34,12 +34,13 @@ struct Route {
     has_gateway: bool,
 }
 
-async fn list(netlink: &Netlink) -> Result<Vec<Route>, String> {
-    let request =
-        netlink.route().dump().match_family(AddressFamily::Inet).match_table(RouteHeader::RT_TABLE_MAIN.into());
-    let all = collect_dump(|| request.clone().execute()).await.map_err(cannot("list the routes"))?;
-    let names: BTreeMap<u32, String> =
-        links::list(netlink).await?.into_iter().map(|link| (link.index, link.name)).collect();
+async fn list() -> Result<Vec<Route>, String> {
+    let begin = |netlink: &Handle| {
+        let request = netlink.route().dump().match_family(AddressFamily::Inet);
+        request.match_table(RouteHeader::RT_TABLE_MAIN.into()).execute()
+    };
+    let all = collect_dump("the routes", begin).await?;
+    let names: BTreeMap<u32, String> = links::list().await?.into_iter().map(|link| (link.index, link.name)).collect();
 
     Ok(all.into_iter().filter_map(|message| read_route(message, &names)).collect())
 }
@@ -105,7 +106,7 @@ pub(crate) async fn apply(layout: &Layout, uplink: &Uplink, peers: &BTreeMap<Ipv
     let wireguard = if uses_wireguard { links::find_index(&netlink, WIREGUARD_LINK).await? } else { 0 };
 
     let mut result = Ok(());
-    for change in plan(layout, uplink, peers, &list(&netlink).await?) {
+    for change in plan(layout, uplink, peers, &list().await?) {
         let replace = |route: RouteMessageBuilder<Ipv4Addr>| netlink.route().replace(route.build()).execute();
         let done = match change {
             Change::Unreachable(to) => replace(route_to(to).kind(RouteType::Unreachable)).await,
@@ -235,7 +236,7 @@ fn build_forwarding_entry(vxlan: u32, subnet: Ipv4Net) -> NeighbourMessageBuilde
 
 pub(super) async fn remove(netlink: &Netlink) -> Result<(), String> {
     let mut result = Ok(());
-    for Route { to, .. } in list(netlink).await?.into_iter().filter(|route| route.is_ours) {
+    for Route { to, .. } in list().await?.into_iter().filter(|route| route.is_ours) {
         result = result.and(delete(netlink, to).await.map_err(cannot(format!("delete the route to {to}"))));
     }
     result
@@ -244,7 +245,7 @@ pub(super) async fn remove(netlink: &Netlink) -> Result<(), String> {
 /// Fails if a route of another program conflicts with the address ranges of the cluster.
 pub(crate) async fn check_overlaps(layout: &Layout, peers: &BTreeMap<Ipv4Net, NextHop>) -> Result<(), Missing> {
     let failed = |error| Missing::new(error, "allow the agent sockets of the family AF_NETLINK");
-    find_overlap(layout, peers, &list(&Netlink::open().map_err(failed)?).await.map_err(failed)?)
+    find_overlap(layout, peers, &list().await.map_err(failed)?)
 }
 
 /// Lists the routes whose destination lies within `range`, except the agent's own routes and those to single Pods.
@@ -252,14 +253,10 @@ pub(crate) async fn check_overlaps(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ne
 /// Each route is given as `NETWORK on LINK`, with a flag that says whether the route could lead to the Pod subnet of
 /// another node.
 pub async fn list_routes_into(range: Ipv4Net) -> Vec<(String, bool)> {
-    let Ok(netlink) = Netlink::open() else { return Vec::new() };
     let is_foreign =
         |route: &Route| !(route.is_ours || route.link.starts_with(POD_LINK_PREFIX) && route.to.prefix_len() == 32);
-    let routes = list(&netlink)
-        .await
-        .unwrap_or_default()
-        .into_iter()
-        .filter(|route| range.contains(&route.to) && is_foreign(route));
+    let routes =
+        list().await.unwrap_or_default().into_iter().filter(|route| range.contains(&route.to) && is_foreign(route));
     routes.map(|Route { to, link, has_gateway, .. }| (format!("{to} on {link}"), has_gateway && to != range)).collect()
 }
 

@@ -50,7 +50,7 @@ impl Interface {
         let (connection, netlink, _) = rtnetlink::new_connection().context("cannot open a netlink socket")?;
         // If the connection fails, its requests report the error.
         let connection = AbortOnDropHandle::new(tokio::spawn(connection.map(drop)));
-        let link = find_link(&netlink, ip).await?;
+        let link = find_link(ip).await?;
 
         ensure!(
             capabilities(None)?.effective.contains(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW),
@@ -67,7 +67,7 @@ impl Interface {
 
     /// Fails if the interface is no longer as it was opened.
     pub(super) async fn check(&self) -> anyhow::Result<()> {
-        ensure!(find_link(&self.netlink, self.ip).await? == self.link, "the interface {} has changed", self.name());
+        ensure!(find_link(self.ip).await? == self.link, "the interface {} has changed", self.name());
         Ok(())
     }
 
@@ -98,9 +98,9 @@ impl Interface {
     }
 }
 
-async fn find_link(netlink: &Handle, ip: Ipv4Addr) -> anyhow::Result<Link> {
-    let addresses =
-        collect_dump(|| netlink.address().dump().execute()).await.context("cannot list the addresses of its host")?;
+async fn find_link(ip: Ipv4Addr) -> anyhow::Result<Link> {
+    let addresses = collect_dump("the addresses of its host", |netlink| netlink.address().dump().execute());
+    let addresses = addresses.await.map_err(anyhow::Error::msg)?;
     let index = choose_interface(&addresses.iter().filter_map(own_network).collect::<Vec<_>>(), ip)?;
 
     let find = move || {
