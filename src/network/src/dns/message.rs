@@ -55,7 +55,7 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
     // A name outside the cluster's zones can be a static host name in the cluster's DNS settings, or the name of a
     // node. For such a name, only queries for addresses are answered here. Its other records, such as MX, come from
     // upstream.
-    let wants_address = question.as_ref().is_some_and(|it| matches!(it.qtype, QTYPE::TYPE(TYPE::A | TYPE::AAAA)));
+    let wants_address = matches!(question.qtype, QTYPE::TYPE(TYPE::A | TYPE::AAAA));
     let find = |name: &str| match look_up(network, name) {
         Lookup::Foreign if wants_address => look_up_host(network, name).map_or(Lookup::Foreign, Lookup::Found),
         lookup => lookup,
@@ -65,12 +65,6 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
     if lookup == Lookup::Foreign {
         return Step::Forward;
     }
-
-    // `question` is `None` if the DNS library does not know the query's type. The cluster has no record of such a type.
-    let Some(question) = question else {
-        let code = if lookup == Lookup::Missing { RCODE::NameError } else { RCODE::NoError };
-        return Step::Respond(refuse(query, code));
-    };
 
     let wanted = question.qtype;
     let mut owner = question.qname.clone();
@@ -111,8 +105,7 @@ pub(super) fn is_response(message: &[u8]) -> bool {
 
 struct ParsedQuery {
     name: String,
-    /// `None` if the question's type or class is unknown to `simple_dns`.
-    question: Option<Question<'static>>,
+    question: Question<'static>,
     edns_bytes: Option<u16>,
 }
 
@@ -127,23 +120,20 @@ fn question_end(query: &[u8]) -> Option<usize> {
     (query[4..6] == [0, 1] && query[at] == 0 && at + 5 <= query.len()).then_some(at + 5)
 }
 
-/// Parses a query. `simple_dns` refuses record types that it does not know, so the name is read from a copy whose type
-/// is A.
+/// Parses a query. The records after its question need not be valid.
 fn parse(query: &[u8]) -> Option<ParsedQuery> {
     let end = question_end(query)?;
     let mut head = query[..end].to_vec();
     head[6..HEADER_BYTES].fill(0);
-    let question = Packet::parse(&head).ok().and_then(|mut packet| packet.questions.pop()).map(Question::into_owned);
-
-    head[end - 4..].copy_from_slice(&[0, 1, 0, 1]);
-    let packet = Packet::parse(&head).ok().filter(|packet| packet.opcode() == OPCODE::StandardQuery)?;
+    let mut packet = Packet::parse(&head).ok().filter(|packet| packet.opcode() == OPCODE::StandardQuery)?;
+    let question = packet.questions.pop()?.into_owned();
 
     // An OPT record (type 41) after the question has the client's datagram size in its class field.
     let edns_bytes = match query[end..] {
         [0, 0, 41, high, low, ..] => Some(u16::from_be_bytes([high, low])),
         _ => None,
     };
-    Some(ParsedQuery { name: packet.questions.first()?.qname.to_string().to_ascii_lowercase(), question, edns_bytes })
+    Some(ParsedQuery { name: question.qname.to_string().to_ascii_lowercase(), question, edns_bytes })
 }
 
 /// Builds a response with `code` and no answers. `query` must have at least a header.
@@ -200,10 +190,11 @@ impl Response {
         if wanted == TYPE::CNAME.into() { None } else { alias }
     }
 
-    /// Adds the answers of an upstream server and encodes the response. Without an upstream response, the result is
-    /// SERVFAIL.
+    /// Adds the answers of an upstream server and encodes the response. The result is SERVFAIL without an upstream
+    /// response, and for an extended code, which concerns only the exchange with that server.
     pub(super) fn complete(mut self, upstream: Option<&[u8]>) -> Vec<u8> {
         let upstream = upstream.and_then(|bytes| Packet::parse(bytes).ok());
+        let upstream = upstream.filter(|packet| u16::from(packet.rcode()) < 16);
         *self.packet.rcode_mut() = upstream.as_ref().map_or(RCODE::ServerFailure, Packet::rcode);
         if upstream.as_ref().is_some_and(|packet| packet.has_flags(PacketFlag::TRUNCATION)) {
             self.packet.set_flags(PacketFlag::TRUNCATION);

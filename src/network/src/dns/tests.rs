@@ -66,6 +66,21 @@ fn ask(network: &ClusterNetwork, query: &[u8]) -> String {
 }
 
 #[test]
+fn an_extended_code_of_an_upstream_server_becomes_a_server_failure() {
+    let asked = query("outside.shop.svc.cluster.local", TYPE::A);
+    let Step::Complete(response, forwarded) = answer(&cluster(), &asked, Transport::Udp) else {
+        panic!("the alias is not followed")
+    };
+
+    let mut reply = Packet::parse(&forwarded).expect("a query");
+    reply.set_flags(PacketFlag::RESPONSE);
+    *reply.rcode_mut() = RCODE::BADVERS;
+    let completed = response.complete(Some(&reply.build_bytes_vec().expect("a response")));
+
+    assert_eq!(header_buffer::rcode(&completed), Ok(RCODE::ServerFailure));
+}
+
+#[test]
 fn names_follow_the_specification() {
     for (name, wanted, expected) in [
         ("web~", TYPE::A, "10.96.0.50"),
