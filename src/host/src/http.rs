@@ -49,12 +49,21 @@ fn builder() -> reqwest::ClientBuilder {
     if listed.trim() == "*" {
         return builder.no_proxy();
     }
-    let Some(proxy) = find_proxy().and_then(|url| Proxy::https(url).ok()) else { return builder };
+    let Some(proxy) = find_proxy().and_then(|url| parse_proxy(&url)) else { return builder };
 
     let own = machine::outgoing().map(|ip| ip.to_string());
     let direct = ["localhost,127.0.0.0/8,::1".to_owned(), listed].into_iter().chain(own);
     let direct: Vec<_> = direct.filter(|hosts| !hosts.is_empty()).collect();
     builder.proxy(proxy.no_proxy(NoProxy::from_string(&direct.join(","))))
+}
+
+/// Returns the proxy at `url`, unless reqwest does not know its scheme. Such a proxy would keep a client from being
+/// built, even one for this host.
+fn parse_proxy(url: &str) -> Option<Proxy> {
+    const SCHEMES: [&str; 6] = ["http", "https", "socks4", "socks4a", "socks5", "socks5h"];
+
+    let scheme = url.split_once("://").map_or("http", |(scheme, _)| scheme);
+    Proxy::https(url).ok().filter(|_| SCHEMES.contains(&scheme.to_lowercase().as_str()))
 }
 
 /// Builds a client like [`client`] that uses no proxy: for this host's own replica, and for its peers.
@@ -290,6 +299,23 @@ mod tests {
         assert!(!share_certificate(&format!("{one}{public}"), &format!("{other}{public}")));
         assert!(share_certificate(&format!("{one}{public}"), &one));
         assert!(share_certificate(&format!("{one}{public}"), &public));
+    }
+
+    #[test]
+    fn no_proxy_keeps_a_client_from_being_built() {
+        for (url, is_used) in [
+            ("proxy:3128", true),
+            ("HTTP://ann:secret@proxy", true),
+            ("socks5h://proxy:1080", true),
+            ("socks://proxy:1080", false),
+            ("tcp://proxy:1", false),
+        ] {
+            let proxy = parse_proxy(url);
+            assert_eq!(proxy.is_some(), is_used, "{url}");
+
+            let builder = reqwest::Client::builder().tls_backend_preconfigured(tls_config(None).expect("no CA"));
+            assert!(proxy.into_iter().fold(builder, reqwest::ClientBuilder::proxy).build().is_ok(), "{url}");
+        }
     }
 
     #[test]

@@ -106,12 +106,12 @@ async fn pass_on(
     let target = if rest.starts_with('/') { rest.to_owned() } else { format!("/{rest}") };
     // A request without a slash after `proxy` is redirected, because the relative links of a page need that slash.
     if target != rest && matches!(*method, Method::GET | Method::HEAD) && forward.request.upgrade.is_none() {
-        let moved = Response::builder().status(StatusCode::MOVED_PERMANENTLY).header(LOCATION, target);
+        let moved = Response::builder().status(StatusCode::MOVED_PERMANENTLY).header(LOCATION, target.as_bytes());
         return moved.body(Body::empty()).map_err(|_| invalid());
     }
 
     let mut outgoing = forward.outgoing(&target)?;
-    let header = |text: &str| HeaderValue::try_from(text).map_err(|_| invalid());
+    let header = |text: &str| HeaderValue::from_bytes(text.as_bytes()).map_err(|_| invalid());
     outgoing.headers_mut().insert("x-forwarded-uri", header(&format!("{prefix}{path}"))?);
 
     if kind.kind == "Node" {

@@ -65,7 +65,9 @@ fn headers(action: &HttpGetAction, purpose: Purpose) -> HeaderMap {
 
     let mut headers = HeaderMap::new();
     for header in &action.http_headers {
-        if let (Ok(name), Ok(value)) = (HeaderName::try_from(&header.name), HeaderValue::try_from(&header.value)) {
+        // Only a value from bytes may have characters outside ASCII.
+        let value = HeaderValue::from_bytes(header.value.as_bytes());
+        if let (Ok(name), Ok(value)) = (HeaderName::try_from(&header.name), value) {
             headers.append(name, value);
         }
     }
@@ -97,6 +99,14 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+
+    #[test]
+    fn a_header_may_have_characters_outside_ascii() {
+        let action = serde_json::json!({"port": 80, "httpHeaders": [{"name": "X-City", "value": "Zürich"}]});
+        let action = serde_json::from_value(action).expect("an action");
+
+        assert_eq!(headers(&action, Purpose::Probe)["x-city"].as_bytes(), "Zürich".as_bytes());
+    }
 
     /// Redirects on the same host are followed. A redirect to another host counts as a success.
     #[tokio::test]

@@ -294,9 +294,9 @@ impl Session {
             let mut sent = self.replicas.http().request(method.clone(), format!("{address}{path}"));
             sent = run::add_headers(sent.header(header::ACCEPT, accept));
             if let Some(key) = &key {
-                sent = sent.bearer_auth(key);
+                sent = sent.header(header::AUTHORIZATION, build_bearer_header(key)?);
                 if needs_own_key && key.starts_with(ADMIN_KEY_PREFIX) {
-                    sent = sent.header(TENANT_HEADER, &self.tenant);
+                    sent = sent.header(TENANT_HEADER, self.tenant.as_bytes());
                 }
             }
             if let Some(id) = &id {
@@ -362,6 +362,15 @@ impl Session {
             Limit::Total | Limit::Idle => Some(response.await),
         }
     }
+}
+
+/// Builds the header for `key`. A key that was pasted with characters outside ASCII is sent too, so that the replica
+/// refuses it like any wrong key.
+fn build_bearer_header(key: &str) -> anyhow::Result<header::HeaderValue> {
+    let value = header::HeaderValue::from_bytes(format!("Bearer {key}").as_bytes());
+    let mut value = value.map_err(|_| anyhow::anyhow!("the key has a control character: copy it again"))?;
+    value.set_sensitive(true);
+    Ok(value)
 }
 
 /// Whether a request with this response is sent to the next replica.
