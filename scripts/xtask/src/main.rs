@@ -53,6 +53,8 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use quilt_build::target::Target;
+#[cfg(test)]
+use quilt_features as _;
 
 use crate::workspace::Workspace;
 

@@ -8,7 +8,7 @@ use quick_cache::sync::DefaultLifecycle;
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter, sync};
 
 /// The smallest usual size of an entry. A cache that is limited in bytes estimates its number of entries from this
-/// size, and that number decides how many evicted keys it remembers.
+/// size.
 const ENTRY_BYTES: usize = 4 << 10;
 
 #[derive(Debug)]

@@ -486,10 +486,7 @@ fn validate(
     rules: Rules,
 ) -> Result<validate::Findings, Status> {
     if quilt_values::document::has_reserved_key(object) {
-        return Err(Status::bad_request(format!(
-            "the key {:?} is reserved: use another",
-            quilt_values::document::RESERVED_KEY
-        )));
+        return Err(Status::bad_request(quilt_values::document::describe_reserved_key()));
     }
 
     let strip = |object| {

@@ -15,7 +15,9 @@ use crate::status::Status;
 pub use crate::parsed_size::{
     OBJECT_PARSED_BYTES_MAX, TOO_MANY_VALUES, fit_when_parsed, parsed_bytes, parsed_bytes_max,
 };
-pub use parse::{Parsed, RESERVED_KEY, has_reserved_key, parse, parse_large, parse_long, parse_unique};
+pub use parse::{
+    Parsed, RESERVED_KEY, describe_reserved_key, has_reserved_key, parse, parse_large, parse_long, parse_unique,
+};
 pub use text::{replace_bare_returns, utf8};
 pub(crate) use yaml::documents_up_to;
 pub use yaml::{YamlDocument, YamlStep, yaml, yaml_documents, yaml_line};

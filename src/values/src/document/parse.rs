@@ -9,6 +9,12 @@ use super::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_FIELD_ERRORS, MAX_VALUES
 /// `serde_json` replaces an object with this key by the JSON in the key's string, so such an object cannot be stored.
 pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
 
+/// Returns the message for an object that has [`RESERVED_KEY`].
+#[must_use]
+pub fn describe_reserved_key() -> String {
+    format!("the key {RESERVED_KEY:?} is reserved: use another")
+}
+
 /// How deep a document may nest, and how many values it may hold.
 #[derive(Clone, Copy)]
 struct Limits {

@@ -107,8 +107,7 @@ async fn restore(mut request: ClusterRequest, body: Body, permit: &Permit) -> Re
 
     let place = api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);
     let response = place.run(Box::pin(async move {
-        let mut body: RestoreRequest = serde_json::from_slice(&bytes)
-            .map_err(|error| Problem::bad_request(format!("the body is not a restore: {:.300}", error.to_string())))?;
+        let mut body = parse_request(&bytes)?;
         drop(bytes);
         body.dry_run |= request.query.dry_run()? == DryRun::All;
 
@@ -124,6 +123,18 @@ async fn restore(mut request: ClusterRequest, body: Body, permit: &Permit) -> Re
         respond(&report)
     }));
     response.await.unwrap_or_else(|| Err(Problem::unknown_outcome()))
+}
+
+fn parse_request(bytes: &[u8]) -> Result<RestoreRequest, Problem> {
+    serde_json::from_slice(bytes).map_err(|error| {
+        let error = error.to_string();
+        // `serde_json` has no public code for this error.
+        if error.starts_with("unsupported nesting of RawValue") {
+            return Problem::bad_request(quilt_values::document::describe_reserved_key());
+        }
+
+        Problem::bad_request(format!("the body is not a restore: {error:.300}"))
+    })
 }
 
 pub(crate) fn find_export_permission(query: &Query) -> Attributes {

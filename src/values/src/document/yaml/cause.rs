@@ -77,7 +77,6 @@ fn find_cause(kind: &ErrorKind) -> Cause {
         | Kind::ExpectedFlowMappingSeparator => "an object lacks its \",\" or \"}\"",
         Kind::MisplacedFlowCollectionEnd => "a closing bracket without an opening one",
         Kind::UnclosedQuotedScalar | Kind::DocumentIndicatorInQuotedScalar => "a quote is not closed",
-        Kind::InvalidQuotedScalarIndent => "quoted text that is not closed, or not indented",
         Kind::InvalidTrailingSingleQuotedScalar | Kind::InvalidTrailingDoubleQuotedScalar => {
             "text after a closing quote"
         }

@@ -104,7 +104,7 @@ fn errors() {
         ("a:\n  b: 1\n\tc: 2\n", "line 3, column 1: a tab where YAML allows only spaces"),
         ("a: [1, 2\n", "line 1, column 4: '[' is not closed"),
         ("a: 'x", "a quote is not closed"),
-        ("a: 'x\nb: y\n", "line 2, column 1: quoted text that is not closed"),
+        ("a: 'x\nb: y\n", "line 1, column 4: a quote is not closed"),
         ("a: b: c\n", "line 1, column 5: a \":\" that does not belong here"),
         ("a: @x\n", "line 1, column 4: '@' cannot begin a value"),
         ("a: |\n  // code\nb: @x\n", "line 3, column 4: '@' cannot begin a value"),
