@@ -273,6 +273,34 @@ pub fn leaders_are_lost_during_loading(seed: u64, times: usize, loss: Loss) -> (
     (cost, loading_leaders)
 }
 
+/// Removes the leader while the messages between its followers are held up for `delay`. So the next leader is elected,
+/// and is asked for the removal, before it has heard from the other follower.
+#[must_use]
+pub fn leader_is_removed(seed: u64, delay: Duration) -> Cost {
+    drill(seed, async |drill| {
+        sleep(Duration::from_secs(2)).await;
+        let leader = drill.leader().await;
+        let mut followers = drill.sim.nodes();
+        followers.retain(|node| node.id != leader.id);
+        let [first, second] = followers.as_slice() else { return None };
+
+        drill.sim.net.cut(first.id, second.id);
+        drill.sim.net.cut(second.id, first.id);
+        let (host, replica) = leader.replica()?;
+        let id = ReplicaId(leader.id);
+        let removing = host.spawn(async move { replica.admin().remove(id).await });
+        sleep(delay).await;
+        drill.sim.net.heal_all();
+
+        let removed = removing.await;
+        if !matches!(removed, Ok(Ok(()))) {
+            drill.sim.checker.fail("a leader can be removed", format!("{removed:?}"));
+            return None;
+        }
+        drill.write(first, now_ms()).await
+    })
+}
+
 /// Resets all connections of each replica in turn, `times` times with `pause` in between, and then writes through it.
 #[must_use]
 pub fn connections_are_reset(seed: u64, times: usize, pause: Duration) -> Cost {

@@ -229,6 +229,16 @@ fn a_replica_with_its_indexes_is_preferred() {
     }
 }
 
+/// A new leader waits for the first answer of a voter, instead of refusing a removal because that voter looks silent.
+#[test]
+fn a_new_leader_removes_the_former_one() {
+    for delay_ms in [0, 200, 1_000] {
+        let cost = drill::leader_is_removed(1, Duration::from_millis(delay_ms));
+        assert_eq!(cost.violation, None, "{delay_ms} ms");
+        assert_eq!(cost.writes_ms.len(), 1, "{delay_ms} ms");
+    }
+}
+
 /// Resets of a living leader's connections, or of a follower's, cause no election, whether they are rare or frequent.
 #[test]
 fn a_reset_connection_changes_no_leader() {

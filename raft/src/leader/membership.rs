@@ -37,7 +37,7 @@ const LEFT_BEHIND: &str = "it does not keep up with the log";
 
 /// How long a new leader waits before it completes a membership change that the previous leader left half done.
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
-/// How long a transfer of leadership waits for an answer from the voter that is to take over.
+/// How long a change or a transfer of leadership waits for an answer from a voter that it relies on.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// How long a change waits for the voters that it relies on to receive what is committed. After this time the change is
 /// refused, but the voters keep catching up, so a retry may succeed.
@@ -212,7 +212,9 @@ impl Membership {
             return Ok(Changed::Done(id));
         }
 
-        let Majority { reachable, needed } = find_majority_without(&metrics, &self.peers, &voters, id)?;
+        let find_majority = |metrics: &Metrics| find_majority_without(metrics, &self.peers, &voters, id);
+        let metrics = self.wait_for_first_answers(|metrics| find_majority(metrics).is_ok()).await?;
+        let Majority { reachable, needed } = find_majority(&metrics)?;
         if let Some(voter) = self.find_lagging_voter(&reachable, needed).await {
             return Err(AdminError::Refused(format!(
                 "without replica {id}, a majority would need replica {voter}, but {LEFT_BEHIND}; retry once it has \
@@ -234,6 +236,23 @@ impl Membership {
         }
 
         Ok(Changed::Done(id))
+    }
+
+    /// Waits until all voters have answered this leader once, or `is_enough` holds, and returns the metrics of that
+    /// moment. A leader needs only a majority to be elected, so it may not have heard from a healthy voter yet.
+    async fn wait_for_first_answers(
+        &self,
+        is_enough: impl Fn(&Metrics) -> bool + Send + Sync,
+    ) -> Result<Metrics, AdminError> {
+        let is_decided = |metrics: &Metrics| {
+            let have_all_answered = current_voters(metrics).iter().all(|id| last_contact_ms(metrics, *id).is_some());
+            metrics.replication.is_none() || have_all_answered || is_enough(metrics)
+        };
+        let waited = self.raft.wait(Some(ANSWER_WITHIN)).metrics(is_decided, "the voters have answered").await;
+        let metrics = waited.unwrap_or_else(|_| self.metrics());
+
+        // To a replica that no longer leads, all others look silent. The caller retries with the next leader.
+        if metrics.replication.is_some() { Ok(metrics) } else { Err(AdminError::NotLeader { leader: None }) }
     }
 
     /// Waits until `needed` of these voters have stored what is committed now. If that fails, returns a voter that has
@@ -270,6 +289,9 @@ impl Membership {
             };
             let waited = self.raft.wait(Some(ANSWER_WITHIN)).metrics(has_answered, "the next leader answers").await;
             waited.map_err(|_| does_not_answer(to))?;
+        } else {
+            let has_successor = |metrics: &Metrics| self.choose_successor(metrics, &current_voters(metrics)).is_some();
+            self.wait_for_first_answers(has_successor).await?;
         }
 
         let mut handed = self.hand_over(&self.metrics(), to, full).await;
