@@ -358,6 +358,10 @@ pub fn name_in_use(driver: &str, handle: &str) -> String {
 /// random name by which the agent identifies its attempt to create the directory.
 pub const CREATED: &str = "volumes.quilt.sh/created";
 
+/// Annotation of a volume while a restore fills it: the claim that will get it, as `NAMESPACE/NAME`. Until then, the
+/// volume belongs to a temporary claim.
+pub const FILLED_FOR: &str = "volumes.quilt.sh/filled-for";
+
 /// Annotation of a volume: the provisioner that created it and will delete it.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 

@@ -7,7 +7,7 @@ use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, StoredObject};
 use quilt_proto::Key;
 use quilt_raft::View;
-use quilt_values::volumes::{BoundVolume, Location, SOURCE};
+use quilt_values::volumes::{BoundVolume, FILLED_FOR, Location, SOURCE};
 use quilt_values::well_known::AGENT_VERSION;
 
 use super::tasks::read_policy;
@@ -47,6 +47,12 @@ impl WatchedClaim {
     /// Reads a claim and its volume. Returns `None` for a claim that needs no watching.
     pub(super) fn read(view: &View, key: &Key, now: u64) -> Result<Option<Self>, Problem> {
         let Some((claim, volume)) = read_bound_pair(view, key)? else { return Ok(None) };
+        // The temporary claim of a restore has no backups. Damage that the restore finds is in the backups of another
+        // claim, which raises the alarm once its node has verified them.
+        if volume.annotation(FILLED_FOR).is_some() {
+            return Ok(None);
+        }
+
         let status = VolumeStatus::read(&volume.value);
         let every_secs = read_policy(view, &claim)?.every_secs();
         let location = BoundVolume::read(&volume.value).location;

@@ -114,6 +114,7 @@ curl -fsS -X DELETE "$filer$(largest_pack)"
 fails 'each claim still has its data' quiltd backup volume restore data-db-0 --yes
 [ "$(describe_claim)" = "$before" ]
 await eval 'quiltd status | grep "at risk"'
+await eval 'quiltd status | grep "claim default/data-db-0 .* has failed the verification"'
 [ "$(newest integrity)" = doubtful ]
 await eval '[ "$(kubectl get pv -o name | wc -l) $(kubectl -n kube-system get job,pvc -o name)" = "1 " ]'
 "#;

@@ -8,7 +8,7 @@ use quilt_api_types::volume_backups::STATUS;
 use quilt_kube_api::store::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, ResourceKind, StoredObject};
 use quilt_proto::{Op, Txn};
 use quilt_values::field;
-use quilt_values::volumes::{BACKUP_EVERY, CREATED};
+use quilt_values::volumes::{BACKUP_EVERY, CREATED, FILLED_FOR};
 use quilt_values::well_known::AGENT_VERSION;
 use serde_json::{Value, json};
 
@@ -195,6 +195,16 @@ async fn a_failed_verification_is_an_alarm_at_once() {
         assert_eq!(report.at_risk, expected, "{every} {status}");
         assert_eq!(report.overdue, 0, "{every} {status}");
     }
+}
+
+#[tokio::test]
+async fn the_temporary_claim_of_a_restore_is_no_alarm() {
+    let mut bench = Bench::start().await;
+    bench.set_status(json!({"is_damaged": true})).await;
+    assert_eq!(bench.judge(0).await.at_risk, 1);
+
+    bench.change_volume(&["metadata", "annotations", FILLED_FOR], json!("shop/data")).await;
+    assert_eq!(bench.judge(0).await, ClaimBackups::default());
 }
 
 #[tokio::test]

@@ -7,14 +7,13 @@ use std::time::Duration;
 use quilt_api_types::volume_backups::VolumeBackup;
 use quilt_host::output;
 use quilt_values::field;
+use quilt_values::volumes::FILLED_FOR;
 use serde_json::Value;
 
 use super::requests::{VOLUMES, name_of, namespace_of};
 use crate::client::Connection;
 use crate::scope::TenantCluster;
 
-/// Annotation of a volume while a restore fills it: the claim that will get it, as `NAMESPACE/NAME`.
-pub(super) const FILLED_FOR: &str = "volumes.quilt.sh/filled-for";
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) fn parse_name(text: &str) -> Result<String, &'static str> {

@@ -13,12 +13,12 @@ use quilt_api_types::volume_backups::{REQUEST, Verb, VolumeBackup, VolumeSource,
 use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::output;
 use quilt_values::field;
-use quilt_values::volumes::{self, BACKUP_EVERY, CREATED, KEEP_DELETED, SOURCE};
+use quilt_values::volumes::{self, BACKUP_EVERY, CREATED, FILLED_FOR, KEEP_DELETED, SOURCE};
 use quilt_values::well_known::{HOSTNAME, NO_IMAGE};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::claim::{Claim, FILLED_FOR, POLL_INTERVAL, ProgressNotes};
+use super::claim::{Claim, POLL_INTERVAL, ProgressNotes};
 use super::requests::{VOLUMES, name_of};
 use super::state::ClusterState;
 use crate::scope::TenantCluster;
