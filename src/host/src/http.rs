@@ -63,7 +63,11 @@ fn parse_proxy(url: &str) -> Option<Proxy> {
     const SCHEMES: [&str; 6] = ["http", "https", "socks4", "socks4a", "socks5", "socks5h"];
 
     let scheme = url.split_once("://").map_or("http", |(scheme, _)| scheme);
-    Proxy::https(url).ok().filter(|_| SCHEMES.contains(&scheme.to_lowercase().as_str()))
+    if !SCHEMES.contains(&scheme.to_lowercase().as_str()) {
+        return None;
+    }
+
+    Proxy::https(url).ok()
 }
 
 /// Builds a client like [`client`] that uses no proxy: for this host's own replica, and for its peers.

@@ -126,9 +126,9 @@ async fn connect(url: &str) -> io::Result<reqwest::Upgraded> {
         io::Error::other(format!("cannot connect to the streams of the container runtime: {}", error.without_url()))
     };
 
-    // Disable the TCP user timeout, which would end the connection when the command has not read its input for 30 s.
     // Without a list of its own, the client would need the system's CA certificates, even for plain HTTP.
     let builder = reqwest::Client::builder().tls_certs_only([]);
+    // Disable the TCP user timeout, which would end the connection when the command has not read its input for 30 s.
     let client = builder.no_proxy().http1_only().tcp_user_timeout(None).build().map_err(failed)?;
     let request = client.post(url).header(CONNECTION, "Upgrade").header(UPGRADE, spdy::SPDY);
     let response = request.header(spdy::PROTOCOL_HEADER, spdy::COMMANDS_V4).send().await.map_err(failed)?;
