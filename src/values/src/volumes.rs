@@ -358,9 +358,18 @@ pub fn name_in_use(driver: &str, handle: &str) -> String {
 /// random name by which the agent identifies its attempt to create the directory.
 pub const CREATED: &str = "volumes.quilt.sh/created";
 
-/// Annotation of a volume while a restore fills it: the claim that will get it, as `NAMESPACE/NAME`. Until then, the
-/// volume belongs to a temporary claim.
+/// Annotation of a volume that a restore fills: the claim that will get it, as `NAMESPACE/NAME`. The annotation stays if
+/// the restore is interrupted.
 pub const FILLED_FOR: &str = "volumes.quilt.sh/filled-for";
+/// The namespace of a *stand-in*, the temporary claim that has a volume while a restore fills it.
+pub const STAND_IN_NAMESPACE: &str = "kube-system";
+pub const STAND_IN_PREFIX: &str = "restore-";
+
+/// Whether a claim is named like a stand-in.
+#[must_use]
+pub fn is_stand_in(namespace: &str, name: &str) -> bool {
+    namespace == STAND_IN_NAMESPACE && name.starts_with(STAND_IN_PREFIX)
+}
 
 /// Annotation of a volume: the provisioner that created it and will delete it.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";

@@ -7,7 +7,7 @@ use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, StoredObject};
 use quilt_proto::Key;
 use quilt_raft::View;
-use quilt_values::volumes::{BoundVolume, FILLED_FOR, Location, SOURCE};
+use quilt_values::volumes::{BoundVolume, FILLED_FOR, Location, SOURCE, is_stand_in};
 use quilt_values::well_known::AGENT_VERSION;
 
 use super::tasks::read_policy;
@@ -49,7 +49,8 @@ impl WatchedClaim {
         let Some((claim, volume)) = read_bound_pair(view, key)? else { return Ok(None) };
         // The temporary claim of a restore has no backups. Damage that the restore finds is in the backups of another
         // claim, which raises the alarm once its node has verified them.
-        if volume.annotation(FILLED_FOR).is_some() {
+        let parts = key.parts();
+        if is_stand_in(parts.namespace, parts.name) && volume.annotation(FILLED_FOR).is_some() {
             return Ok(None);
         }
 

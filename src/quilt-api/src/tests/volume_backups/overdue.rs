@@ -198,13 +198,28 @@ async fn a_failed_verification_is_an_alarm_at_once() {
 }
 
 #[tokio::test]
-async fn the_temporary_claim_of_a_restore_is_no_alarm() {
-    let mut bench = Bench::start().await;
-    bench.set_status(json!({"is_damaged": true})).await;
-    assert_eq!(bench.judge(0).await.at_risk, 1);
+async fn only_the_temporary_claim_of_a_restore_is_no_alarm() {
+    for (namespace, name, filled_for, expected) in [
+        ("kube-system", "restore-1", Some("shop/data"), 0),
+        ("kube-system", "restore-1", None, 1),
+        // These claims have got the volume of an interrupted restore.
+        ("shop", "data", Some("shop/data"), 1),
+        ("shop", "restore-1", Some("shop/data"), 1),
+    ] {
+        let mut bench = Bench::start().await;
+        bench.set_status(json!({"is_damaged": true})).await;
+        if let Some(claim) = filled_for {
+            bench.change_volume(&["metadata", "annotations", FILLED_FOR], json!(claim)).await;
+        }
 
-    bench.change_volume(&["metadata", "annotations", FILLED_FOR], json!("shop/data")).await;
-    assert_eq!(bench.judge(0).await, ClaimBackups::default());
+        let key = PERSISTENT_VOLUME_CLAIMS.key(&bench.customer.node.cluster, namespace, name).expect("a key");
+        let claim =
+            json!({"metadata": {"namespace": namespace, "name": name, "uid": "u"}, "spec": {"volumeName": "pvc-data"}});
+        bench.customer.plane.store(&StoredObject::new(key, claim)).await;
+        bench.change_volume(&["spec", "claimRef"], json!({"namespace": namespace, "name": name, "uid": "u"})).await;
+
+        assert_eq!(bench.judge(0).await.at_risk, expected, "{namespace}/{name}, filled for {filled_for:?}");
+    }
 }
 
 #[tokio::test]

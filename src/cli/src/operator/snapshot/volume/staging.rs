@@ -13,7 +13,7 @@ use quilt_api_types::volume_backups::{REQUEST, Verb, VolumeBackup, VolumeSource,
 use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::output;
 use quilt_values::field;
-use quilt_values::volumes::{self, BACKUP_EVERY, CREATED, FILLED_FOR, KEEP_DELETED, SOURCE};
+use quilt_values::volumes::{self, BACKUP_EVERY, CREATED, FILLED_FOR, KEEP_DELETED, SOURCE, STAND_IN_PREFIX};
 use quilt_values::well_known::{HOSTNAME, NO_IMAGE};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -23,8 +23,7 @@ use super::requests::{VOLUMES, name_of};
 use super::state::ClusterState;
 use crate::scope::TenantCluster;
 
-const NAMESPACE: &str = "kube-system";
-const STAND_IN_PREFIX: &str = "restore-";
+const NAMESPACE: &str = volumes::STAND_IN_NAMESPACE;
 const JOBS: &str = "apis/batch/v1/namespaces/kube-system/jobs";
 pub(super) const POLICY: &str = "persistentVolumeReclaimPolicy";
 const LEASE: Duration = Duration::from_secs(300);
@@ -47,7 +46,7 @@ pub(super) struct NewVolume {
 
 /// Whether a claim, given as `NAMESPACE/NAME`, is a stand-in.
 pub(super) fn is_stand_in(claim: &str) -> bool {
-    claim.split_once('/').is_some_and(|(namespace, name)| namespace == NAMESPACE && name.starts_with(STAND_IN_PREFIX))
+    claim.split_once('/').is_some_and(|(namespace, name)| volumes::is_stand_in(namespace, name))
 }
 
 /// Rounds a size up to whole GiB, for a claim that does not exist yet.
