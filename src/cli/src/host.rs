@@ -22,6 +22,7 @@ use crate::client::Connection;
 use crate::confirm::Confirm;
 use crate::format::Output;
 use crate::listing::cell;
+use crate::operator::raft::read_complete_status;
 
 /// A replica counts as lost once the leader has not heard from it for this long.
 const SILENT_MS: u64 = 2_000;
@@ -121,7 +122,7 @@ impl Host {
     fn wait_for_silence(&self, name: &str, id: u64) -> anyhow::Result<Status> {
         let started = Instant::now();
         loop {
-            let status = Status::clone(&*self.connection.status()?);
+            let status = read_complete_status(&self.connection)?;
             if !answers(&status, id) {
                 return Ok(status);
             }

@@ -1,6 +1,6 @@
 //! `quiltd operator raft`: Raft membership and leadership.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use quilt_api_types::operators::{NewReplica, Promotion, Transfer, Transferred};
@@ -10,10 +10,14 @@ use quilt_host::machine::parse_peer_address;
 use quilt_host::output;
 use reqwest::Method;
 
-use crate::client::{Connection, duration};
+use crate::client::{Connection, LEADER_STATUS, duration};
 use crate::confirm::prompt;
 use crate::format::Output;
 use crate::status;
+
+/// How long a command waits for members that have never answered the present leader.
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const FIRST_ANSWER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// List, add, promote, demote and remove replicas, and transfer leadership.
 ///
@@ -160,7 +164,7 @@ impl Raft {
         verb: &str,
         act: impl FnOnce() -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let status = self.connection.status()?;
+        let status = read_complete_status(&self.connection)?;
         for alarm in &status.alarms {
             output::note(&format!("alarm: {alarm}"));
         }
@@ -178,6 +182,31 @@ impl Raft {
 
         act()
     }
+}
+
+/// Returns the leader's status once every member has answered that leader, or has had the time to do so. Before that,
+/// a healthy member looks like a lost one.
+pub(crate) fn read_complete_status(connection: &Connection) -> anyhow::Result<Status> {
+    wait_for_first_answers(FIRST_ANSWER_TIMEOUT, || connection.get(LEADER_STATUS))
+}
+
+fn wait_for_first_answers(
+    timeout: Duration,
+    mut read_status: impl FnMut() -> anyhow::Result<Status>,
+) -> anyhow::Result<Status> {
+    let started = Instant::now();
+    loop {
+        let status = read_status()?;
+        if !lacks_first_answer(&status) || started.elapsed() >= timeout {
+            return Ok(status);
+        }
+        std::thread::sleep(FIRST_ANSWER_INTERVAL);
+    }
+}
+
+/// Whether this is the status of a leader that has not heard from one of the members since its election.
+pub(crate) fn lacks_first_answer(status: &Status) -> bool {
+    status.leader == Some(status.id) && status.members.iter().any(|member| member.last_contact_ms.is_none())
 }
 
 /// Refuses to take the vote from replica `id` if the other voters that serve would be no majority.
@@ -234,6 +263,23 @@ mod tests {
         assert!(effect(&status, 1, "demote").ends_with("transfers leadership first"));
         assert_eq!(effect(&status, 4, "remove"), "remove replica 4: it is a learner, voters stay 3");
         assert_eq!(effect(&status, 9, "remove"), "remove replica 9: it is not a member, voters stay 3");
+    }
+
+    #[test]
+    fn a_new_leader_is_asked_until_all_members_have_answered_it() {
+        let long = Duration::from_secs(60);
+        for (leader, timeout, expected) in
+            [(Some(1), long, Some(7)), (Some(1), Duration::ZERO, None), (None, long, None)]
+        {
+            let mut contacts = [None, Some(7)].into_iter();
+            let read_status = || {
+                let late = json!({"id": 2, "last_contact_ms": contacts.next().expect("at most two reads")});
+                Ok(typed(json!({"id": 1, "leader": leader, "members": [{"id": 1, "last_contact_ms": 0}, late]})))
+            };
+
+            let status = wait_for_first_answers(timeout, read_status).expect("a status");
+            assert_eq!(status.members[1].last_contact_ms, expected, "leader {leader:?}, {timeout:?}");
+        }
     }
 
     #[test]

@@ -29,7 +29,7 @@ use super::{addresses, agent};
 use crate::client::session::{Limit, Session};
 use crate::client::{Connection, LEADER_STATUS, block_on};
 use crate::host::parts::{self, KEYS};
-use crate::operator::raft::CHANGE_TIMEOUT;
+use crate::operator::raft::{CHANGE_TIMEOUT, lacks_first_answer, read_complete_status};
 
 /// The file in a data directory that says that its replica has left the control plane.
 const LEFT_FILE: &str = "left";
@@ -196,6 +196,8 @@ impl Leave {
         if keys.connection.address.is_empty() {
             keys.connection.address = urls;
         }
+
+        let status = if lacks_first_answer(&status) { read_complete_status(&keys.connection)? } else { status };
         Ok((Some(keys), Some(status)))
     }
 
@@ -233,7 +235,7 @@ impl Leave {
 
         // A replica that has lost its data is known only by the record.
         if let Some(id) = record.as_ref().and_then(|host| host.replica).filter(|_| self.replica.is_none()) {
-            parts::check_replica_removal(&*connection.status()?, id)?;
+            parts::check_replica_removal(&read_complete_status(&connection)?, id)?;
             self.replica = Some(id);
         }
 
