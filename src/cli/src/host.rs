@@ -123,14 +123,18 @@ impl Host {
         let started = Instant::now();
         loop {
             let status = read_complete_status(&self.connection)?;
-            if !answers(&status, id) {
-                return Ok(status);
+            match judge_contact(&status, id) {
+                Contact::Silent => return Ok(status),
+                _ if started.elapsed() <= SILENCE_TIMEOUT => std::thread::sleep(SILENCE_INTERVAL),
+                Contact::Answers => {
+                    return Err(Failure::Refused(format!("{name} is not lost: its replica {id} answers")))
+                        .hint("run quiltd uninstall on that host, or switch it off first");
+                }
+                Contact::Unknown => {
+                    let reason = format!("cannot find out whether {name} is lost: no leader answers");
+                    return Err(Failure::Unavailable(reason)).hint("see quiltd status, and try again");
+                }
             }
-            if started.elapsed() > SILENCE_TIMEOUT {
-                return Err(Failure::Refused(format!("{name} is not lost: its replica {id} answers")))
-                    .hint("run quiltd uninstall on that host, or switch it off first");
-            }
-            std::thread::sleep(SILENCE_INTERVAL);
         }
     }
 
@@ -153,6 +157,23 @@ impl Host {
 fn answers(status: &Status, id: u64) -> bool {
     let contact = status.members.iter().find(|member| member.id == id).and_then(|member| member.last_contact_ms);
     status.leader == Some(id) || contact.is_some_and(|ms| ms < SILENT_MS)
+}
+
+/// What a status shows about the leader's contact with a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Contact {
+    Answers,
+    Silent,
+    /// The status is a follower's own, because no leader has answered in time. Only the leader knows the contacts.
+    Unknown,
+}
+
+fn judge_contact(status: &Status, id: u64) -> Contact {
+    if status.leader != Some(status.id) {
+        return Contact::Unknown;
+    }
+
+    if answers(status, id) { Contact::Answers } else { Contact::Silent }
 }
 
 /// Says whether a Node is ready, and which problems it has.
@@ -260,6 +281,21 @@ mod tests {
 
     use super::*;
     use crate::format::typed;
+
+    #[test]
+    fn only_the_leader_can_tell_that_a_replica_is_silent() {
+        for (leader, contact_ms, expected) in [
+            (Some(1), Some(0), Contact::Answers),
+            (Some(1), Some(SILENT_MS), Contact::Silent),
+            (Some(1), None, Contact::Silent),
+            (Some(3), None, Contact::Unknown),
+            (None, None, Contact::Unknown),
+        ] {
+            let members = json!([{"id": 2, "last_contact_ms": contact_ms}]);
+            let status = typed(json!({"id": 1, "leader": leader, "members": members}));
+            assert_eq!(judge_contact(&status, 2), expected, "leader {leader:?}, contact {contact_ms:?}");
+        }
+    }
 
     #[test]
     fn a_host_without_a_record_has_only_the_unclaimed_replica_at_its_address() {

@@ -187,6 +187,7 @@ impl Leave {
 
         let session = Session::open(&keys.connection, Limit::Total)?;
         let status: Status = block_on(session.get(LEADER_STATUS))?;
+        let status = if lacks_first_answer(&status) { read_complete_status(&keys.connection)? } else { status };
         if !self.is_same_control_plane(&status, owner, own.as_ref())? {
             return Ok((None, own));
         }
@@ -196,8 +197,6 @@ impl Leave {
         if keys.connection.address.is_empty() {
             keys.connection.address = urls;
         }
-
-        let status = if lacks_first_answer(&status) { read_complete_status(&keys.connection)? } else { status };
         Ok((Some(keys), Some(status)))
     }
 

@@ -48,7 +48,7 @@ impl WatchedClaim {
     pub(super) fn read(view: &View, key: &Key, now: u64) -> Result<Option<Self>, Problem> {
         let Some((claim, volume)) = read_bound_pair(view, key)? else { return Ok(None) };
         // The temporary claim of a restore has no backups. Damage that the restore finds is in the backups of another
-        // claim, which raises the alarm once its node has verified them.
+        // claim. The restore reports it, and that claim raises the alarm if it still has a node that verifies them.
         let parts = key.parts();
         if is_stand_in(parts.namespace, parts.name) && volume.annotation(FILLED_FOR).is_some() {
             return Ok(None);
