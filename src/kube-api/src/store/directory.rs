@@ -15,8 +15,8 @@ use quilt_proto::{Compare, Key, KeyPrefix, Revision};
 use quilt_raft::{ReadError, View};
 use serde::{Deserialize, Serialize};
 
-use crate::store::visit;
-use crate::store::{TENANT_RANGE_GROUP, tenant_range};
+use crate::store::parsed::ParsedRecords;
+use crate::store::{TENANT_RANGE_GROUP, describe_damage, parse_record, tenant_range, visit};
 
 /// The resource name of the records of deleted clusters that can be undeleted. The namespace of such a record is its
 /// tenant.
@@ -121,10 +121,12 @@ impl Entry {
 /// # Errors
 /// When `view` cannot be read.
 pub fn find(view: &View, id: &str) -> Result<Option<Entry>, ReadError> {
+    static CLUSTERS: ParsedRecords<Cluster> = ParsedRecords::new();
+
     let Some(key) = tenant_range("clusters", "", id) else { return Ok(None) };
     let Some(record) = view.get_cached(&key)? else { return Ok(None) };
-    let cluster = parse(&key, &record.value)?;
-    Ok(Some(Entry { cluster, revision: Revision::new(record.mod_revision), key }))
+    let cluster = CLUSTERS.parse(&record.value).map_err(|error| describe_damage(&key, &error))?;
+    Ok(Some(Entry { cluster: Cluster::clone(&cluster), revision: Revision::new(record.mod_revision), key }))
 }
 
 /// Returns the key prefix of the records of all clusters.
@@ -136,7 +138,7 @@ pub fn all(view: &View) -> Result<Vec<Cluster>, ReadError> {
     let mut found = Vec::new();
     let Some(prefix) = prefix() else { return Ok(found) };
     visit(view, &prefix, |key, record| {
-        found.push(parse(key, &record.value)?);
+        found.push(parse_record(key, record)?.0);
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)
@@ -150,10 +152,6 @@ pub(crate) fn stored_ids(view: &View) -> Result<Vec<String>, ReadError> {
         ids.extend(view.revisions(&prefix)?.iter().map(|(key, _)| key.parts().name.to_owned()));
     }
     Ok(ids)
-}
-
-fn parse(key: &Key, stored: &[u8]) -> Result<Cluster, ReadError> {
-    serde_json::from_slice(stored).map_err(|error| ReadError::Storage(format!("{key:?} is not a cluster: {error}")))
 }
 
 /// Returns the cluster `id` if it belongs to `tenant`.

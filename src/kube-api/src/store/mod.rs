@@ -20,6 +20,7 @@ pub mod directory;
 pub mod index;
 pub mod leader;
 mod objects;
+pub(crate) mod parsed;
 pub mod pods_by_node;
 pub mod records;
 pub mod seal;

@@ -304,9 +304,13 @@ pub(crate) fn cached_record(view: &View, key: &Key) -> Result<Option<(Value, Rev
 /// # Errors
 /// The record does not have this type.
 pub fn parse_record<T: DeserializeOwned>(key: &Key, record: &Record) -> Result<(T, Revision), ReadError> {
-    let value = serde_json::from_slice(&record.value)
-        .map_err(|error| ReadError::Storage(format!("{key:?} is not a record: {error}")))?;
+    let value = serde_json::from_slice(&record.value).map_err(|error| describe_damage(key, &error))?;
     Ok((value, Revision::new(record.mod_revision)))
+}
+
+/// Returns the error for one of the control plane's own records that cannot be parsed.
+pub(crate) fn describe_damage(key: &Key, error: &serde_json::Error) -> ReadError {
+    ReadError::Storage(format!("{key:?} is not a record: {error}"))
 }
 
 #[cfg(test)]

@@ -28,7 +28,8 @@ use super::secret::Digest;
 use super::service_account::ServiceAccountToken;
 use super::tenant_token::PresentedToken;
 use crate::access::identity::{Identity, PeerCertificate};
-use crate::store::{directory, parse_record, tenant_range};
+use crate::store::parsed::ParsedRecords;
+use crate::store::{describe_damage, directory, tenant_range};
 
 /// Header of a tenant's API key.
 pub const API_KEY_HEADER: &str = "x-api-key";
@@ -283,9 +284,11 @@ pub(super) fn authenticate_key(
     now_ms: u64,
     now_secs: u64,
 ) -> Result<Option<Authenticated>, ReadError> {
+    static KEYS: ParsedRecords<KeyRecord> = ParsedRecords::new();
+
     let Some(key) = tenant_range("credentials", "", digest) else { return Ok(None) };
     let Some(record) = view.get_cached(&key)? else { return Ok(None) };
-    let stored: KeyRecord = serde_json::from_slice(&record.value).unwrap_or_default();
+    let Ok(stored) = KEYS.parse(&record.value) else { return Ok(None) };
 
     if stored.is_overdue(now_secs) {
         return Ok(None);
@@ -334,14 +337,17 @@ pub struct ActiveTenant {
 
 /// Looks up a tenant. Returns `None` if it does not exist or is disabled.
 pub fn active_tenant(view: &View, id: &str) -> Result<Option<ActiveTenant>, ReadError> {
+    static TENANTS: ParsedRecords<TenantRecord> = ParsedRecords::new();
+
     let Some(key) = tenant_range("tenants", "", id) else { return Ok(None) };
-    let Some(tenant) = view.get_cached(&key)? else { return Ok(None) };
-    let (TenantRecord { disabled, token_epoch, .. }, revision) = parse_record(&key, &tenant)?;
-    if disabled {
+    let Some(record) = view.get_cached(&key)? else { return Ok(None) };
+    let tenant = TENANTS.parse(&record.value).map_err(|error| describe_damage(&key, &error))?;
+    if tenant.disabled {
         return Ok(None);
     }
 
-    Ok(Some(ActiveTenant { token_epoch, unchanged: Compare::at(&key, revision) }))
+    let unchanged = Compare::at(&key, Revision::new(record.mod_revision));
+    Ok(Some(ActiveTenant { token_epoch: tenant.token_epoch, unchanged }))
 }
 
 /// Whether a tenant is known to be disabled or not to exist.
