@@ -169,7 +169,7 @@ enum Contact {
 }
 
 fn judge_contact(status: &Status, id: u64) -> Contact {
-    if status.leader != Some(status.id) {
+    if !status.is_from_leader() {
         return Contact::Unknown;
     }
 

@@ -60,6 +60,12 @@ pub struct Status {
 }
 
 impl Status {
+    /// Whether the replica whose view this is leads.
+    #[must_use]
+    pub fn is_from_leader(&self) -> bool {
+        self.leader == Some(self.id)
+    }
+
     /// Whether the replicas are well, whatever the backups of claims are like. Every release of quiltd reports this
     /// only in the first words of the summary, which are therefore part of the API.
     #[must_use]

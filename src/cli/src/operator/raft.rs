@@ -206,7 +206,7 @@ fn wait_for_first_answers(
 
 /// Whether this is the status of a leader that has not heard from one of the members since its election.
 pub(crate) fn lacks_first_answer(status: &Status) -> bool {
-    status.leader == Some(status.id) && status.members.iter().any(|member| member.last_contact_ms.is_none())
+    status.is_from_leader() && status.members.iter().any(|member| member.last_contact_ms.is_none())
 }
 
 /// Refuses to take the vote from replica `id` if the other voters that serve would be no majority.

@@ -85,7 +85,7 @@ pub fn collect_state(status: &Status) -> RestartState {
 /// Marks as done the replicas that serve again after a restart of any kind, and those that were removed. Does nothing
 /// unless `status` comes from the leader.
 pub fn mark_restarted(roll: &mut Roll, status: &Status) {
-    if status.leader != Some(status.id) {
+    if !status.is_from_leader() {
         return;
     }
 
@@ -134,7 +134,7 @@ pub fn find_outdated_member(status: &Status) -> Option<String> {
 /// Returns a reason why no replica should stop now, such as a member that is down. `None` if the control plane is fully
 /// healthy.
 pub fn find_weakness(status: &Status) -> Option<String> {
-    if status.leader != Some(status.id) {
+    if !status.is_from_leader() {
         return Some("no leader answers".to_owned());
     }
     if let Some(outdated) = find_outdated_member(status) {
@@ -203,7 +203,7 @@ impl Gate {
 /// Whether the replica with this status leads, and may raise the feature level once it has taken a backup.
 pub fn may_raise_level(state: &RestartState, status: &Status) -> bool {
     let levels = status.feature_level.as_deref();
-    status.leader == Some(status.id)
+    status.is_from_leader()
         && levels.is_some_and(|levels| levels.in_force < levels.highest_supported && levels.held_back_by.is_empty())
         // Wait for a report from every member, because any member may be the only one that knows of a hold.
         && status.members.iter().all(|member| report_of(member).is_some())

@@ -32,7 +32,7 @@ impl RestartClient<'_> {
     pub(super) fn leader_status(self) -> anyhow::Result<Status> {
         let status = self.0.status()?;
         require_leader(&status)?;
-        anyhow::ensure!(status.leader == Some(status.id), Failure::Unavailable("the leader does not answer".into()));
+        anyhow::ensure!(status.is_from_leader(), Failure::Unavailable("the leader does not answer".into()));
         Ok(Status::clone(&status))
     }
 

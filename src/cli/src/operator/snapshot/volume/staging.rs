@@ -13,7 +13,9 @@ use quilt_api_types::volume_backups::{REQUEST, Verb, VolumeBackup, VolumeSource,
 use quilt_host::exit::{self, Failure, Hinted};
 use quilt_host::output;
 use quilt_values::field;
-use quilt_values::volumes::{self, BACKUP_EVERY, CREATED, FILLED_FOR, KEEP_DELETED, SOURCE, STAND_IN_PREFIX};
+use quilt_values::volumes::{
+    self, BACKUP_EVERY, CREATED, FILLED_FOR, KEEP_DELETED, SOURCE, STAND_IN_NAMESPACE, STAND_IN_PREFIX,
+};
 use quilt_values::well_known::{HOSTNAME, NO_IMAGE};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -23,7 +25,6 @@ use super::requests::{VOLUMES, name_of};
 use super::state::ClusterState;
 use crate::scope::TenantCluster;
 
-const NAMESPACE: &str = volumes::STAND_IN_NAMESPACE;
 const JOBS: &str = "apis/batch/v1/namespaces/kube-system/jobs";
 pub(super) const POLICY: &str = "persistentVolumeReclaimPolicy";
 const LEASE: Duration = Duration::from_secs(300);
@@ -116,7 +117,7 @@ impl NewVolume {
 
     /// The claim that has the volume while it is filled. The Job has the same name.
     fn stand_in(&self) -> Claim {
-        Claim::new(NAMESPACE, &format!("{STAND_IN_PREFIX}{}", self.uid))
+        Claim::new(STAND_IN_NAMESPACE, &format!("{STAND_IN_PREFIX}{}", self.uid))
     }
 
     fn job_path(&self) -> String {
@@ -204,14 +205,16 @@ impl NewVolume {
             return Err(error).hint("run this again, and it chooses another node");
         }
         if cluster.read_object(&self.job_path()).await?.is_none() {
-            bail!("the Job that restores {claim} has ended; kubectl --namespace {NAMESPACE} events may say why");
+            bail!(
+                "the Job that restores {claim} has ended; kubectl --namespace {STAND_IN_NAMESPACE} events may say why"
+            );
         }
 
         match status.progress {
             Some(progress) => Ok(Some(progress)),
             None if waited < START_TIMEOUT => Ok(Some(format!("waiting for node '{node}'"))),
             None => Err(Failure::TimedOut(format!("node '{node}' has not begun to restore {claim}")))
-                .hint(format!("kubectl --namespace {NAMESPACE} events may say why")),
+                .hint(format!("kubectl --namespace {STAND_IN_NAMESPACE} events may say why")),
         }
     }
 
