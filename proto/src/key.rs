@@ -117,10 +117,9 @@ impl Key {
     pub fn parts(&self) -> KeyParts<'_> {
         // Both constructors check UTF-8 and the number of parts, so the fallbacks are unreachable.
         let mut rest = std::str::from_utf8(&self.0).unwrap_or_default();
-        // Search byte by byte: `str::split` calls `memchr` and `memcmp` for each part, which takes longer than reading
-        // the part's few bytes.
+        // `str::split` is slower: it searches without vector instructions, and calls `memcmp` for each part.
         let mut part = || {
-            let (part, after) = rest.split_at(rest.bytes().position(|byte| byte == 0).unwrap_or(rest.len()));
+            let (part, after) = rest.split_at(memchr::memchr(0, rest.as_bytes()).unwrap_or(rest.len()));
             rest = after.get(1..).unwrap_or_default();
             part
         };

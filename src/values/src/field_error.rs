@@ -1,5 +1,6 @@
 //! [`FieldError`]: an invalid field, with the error messages of Kubernetes.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use serde_json::Value;
@@ -167,8 +168,8 @@ impl Path {
 
     #[must_use]
     pub fn child(&self, name: &str) -> Self {
-        let name = shortened(&name, KEY_BYTES_MAX);
-        if self.0.is_empty() { Self(name) } else { Self(format!("{}.{name}", self.0)) }
+        let separator = if self.0.is_empty() { "" } else { "." };
+        Self([&self.0, separator, &shorten_key(name)].concat())
     }
 
     #[must_use]
@@ -178,8 +179,12 @@ impl Path {
 
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
-        Self(format!("{}[{}]", self.0, shortened(&key, KEY_BYTES_MAX)))
+        Self([&self.0, "[", &shorten_key(key), "]"].concat())
     }
+}
+
+fn shorten_key(key: &str) -> Cow<'_, str> {
+    if key.len() <= KEY_BYTES_MAX { key.into() } else { shortened(&key, KEY_BYTES_MAX).into() }
 }
 
 impl fmt::Display for Path {

@@ -223,6 +223,11 @@ fn parse_resource(group: &str, version: &str, rest: &[&str]) -> Result<Target, R
 }
 
 fn decode_segment(segment: &str) -> Result<String, RouteError> {
+    // Nearly all segments have no escape.
+    if segment.bytes().all(|byte| !matches!(byte, b'%' | b'\0' | b'/')) {
+        return Ok(segment.to_owned());
+    }
+
     percent_decode(segment, false)
         .filter(|text| !text.contains(['\0', '/']))
         .ok_or_else(|| RouteError::Encoding(segment.into()))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use quilt_values::field;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::fields::{FieldSet, Malformed};
 
@@ -207,15 +207,11 @@ fn by_age(a: &Record, b: &Record) -> Ordering {
 
 /// Whether two lists of records differ at most in their times.
 pub(super) fn same_but_times(old: &Value, new: &Value) -> bool {
-    let without_time = |entry: &Value| {
-        let fields = entry.as_object().into_iter().flat_map(Map::iter);
-        fields.filter(|(key, _)| *key != "time").map(|(key, value)| (key.clone(), value.clone())).collect::<Map<_, _>>()
-    };
-    let mut left: Vec<_> = old.as_array().into_iter().flatten().map(without_time).collect();
+    let mut left: Vec<_> = old.as_array().into_iter().flatten().collect();
 
     // Match the records in any order, because they are sorted by time and their times may differ.
-    for entry in new.as_array().into_iter().flatten().map(without_time) {
-        let Some(at) = left.iter().position(|other| *other == entry) else { return false };
+    for entry in new.as_array().into_iter().flatten() {
+        let Some(at) = left.iter().position(|other| field::equal_except(other, entry, &["time"])) else { return false };
         left.swap_remove(at);
     }
 

@@ -10,6 +10,7 @@ pub mod served;
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;
 
+use memchr::memmem::Finder;
 use quilt_values::field;
 use quilt_values::well_known::{DEFAULT_CLASS, LOCAL_VOLUMES};
 use serde_json::{Value, json};
@@ -103,7 +104,7 @@ pub struct SystemObject {
     /// Everything except the name, the namespace, the uid and the time of creation.
     pub content: Value,
     /// Fragments of JSON that a stored role or binding contains if nothing is missing in it.
-    marks: Vec<String>,
+    marks: Vec<Finder<'static>>,
 }
 
 static OBJECTS: LazyLock<Vec<SystemObject>> = LazyLock::new(|| {
@@ -156,7 +157,8 @@ impl SystemObject {
             _ => [Vec::new(), Vec::new()],
         };
 
-        Self { group, resource, namespace: "", name, content, marks: marks.concat() }
+        let marks = marks.iter().flatten().map(|mark| Finder::new(mark).into_owned()).collect();
+        Self { group, resource, namespace: "", name, content, marks }
     }
 
     /// Returns the object as it is created. `own` is the new object's metadata: its name, uid, time of creation and,
@@ -170,7 +172,7 @@ impl SystemObject {
     /// default roles of all clusters, and parsing them would take too long.
     #[must_use]
     pub fn is_intact(&self, stored: &[u8]) -> bool {
-        std::str::from_utf8(stored).is_ok_and(|stored| self.marks.iter().all(|mark| stored.contains(mark)))
+        self.marks.iter().all(|mark| mark.find(stored).is_some())
     }
 
     /// Adds the missing parts to a stored role or binding, as Kubernetes does at each start.
