@@ -173,6 +173,11 @@ pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
     rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }
 
+/// Generates a key of the type that quiltd uses, so that a peer in a benchmark has the same costs.
+pub fn generate_key() -> Result<rcgen::KeyPair, rcgen::Error> {
+    rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// Makes all clients of this process offer the key exchanges of kubectl, in its order, so that a benchmark's connection
 /// costs a server what a user's does. ring lacks two of them, X25519MLKEM768 and P-521.
 pub fn offer_key_exchanges_of_kubectl() -> Result<()> {

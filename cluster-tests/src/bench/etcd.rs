@@ -6,9 +6,10 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer};
 
 use super::client::{Dial, Side};
+use crate::client::generate_key;
 use crate::cluster::free_address;
 use crate::process::Process;
 
@@ -82,14 +83,14 @@ impl Etcd {
 
 /// Creates a CA and one certificate for all members, which have the same address. Returns the CA certificate (PEM).
 fn create_certificates(directory: &Path) -> Result<String> {
-    let ca_key = KeyPair::generate()?;
+    let ca_key = generate_key()?;
     let mut ca = CertificateParams::default();
     ca.distinguished_name.push(DnType::CommonName, "etcd");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca_pem = ca.self_signed(&ca_key)?.pem();
     let issuer = Issuer::new(ca, ca_key);
 
-    let key = KeyPair::generate()?;
+    let key = generate_key()?;
     let mut leaf = CertificateParams::new(["localhost".to_owned(), "127.0.0.1".to_owned()])?;
     leaf.distinguished_name.push(DnType::CommonName, "member");
     leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -15,6 +15,7 @@ use tempfile::TempDir;
 
 use super::mutation::set;
 use super::suite::{Base, Case, Group};
+use crate::client::generate_key;
 use crate::client::{Client, Credential};
 use crate::cluster::free_address;
 use crate::process::Process;
@@ -287,14 +288,14 @@ fn write_certificates(directory: &Path) -> Result<(String, String)> {
     };
 
     let mut authority = describe("compare", Vec::new())?;
-    let ca_key = KeyPair::generate()?;
+    let ca_key = generate_key()?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca = authority.self_signed(&ca_key)?.pem();
     std::fs::write(directory.join("ca.key"), ca_key.serialize_pem())?;
     let issuer = Issuer::new(authority, ca_key);
 
-    let server_key = KeyPair::generate()?;
-    let admin_key = KeyPair::generate()?;
+    let server_key = generate_key()?;
+    let admin_key = generate_key()?;
     let server = describe("server", vec!["127.0.0.1".to_owned()])?.signed_by(&server_key, &issuer)?;
     let mut admin = describe("admin", Vec::new())?;
     admin.distinguished_name.push(DnType::OrganizationName, "system:masters");
@@ -306,7 +307,7 @@ fn write_certificates(directory: &Path) -> Result<(String, String)> {
     }
 
     for name in COMPONENTS {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = describe(&format!("system:{name}"), Vec::new())?.signed_by(&key, &issuer)?;
         std::fs::write(directory.join(format!("{name}.crt")), certificate.pem())?;
         std::fs::write(directory.join(format!("{name}.key")), key.serialize_pem())?;
@@ -314,7 +315,7 @@ fn write_certificates(directory: &Path) -> Result<(String, String)> {
 
     // The file has both the private and the public key for the service accounts' tokens, since upstream cannot derive
     // the public key from this form of the private key.
-    let accounts = KeyPair::generate()?;
+    let accounts = generate_key()?;
     std::fs::write(directory.join("accounts.key"), accounts.serialize_pem() + &accounts.public_key_pem())?;
 
     Ok((ca, admin.signed_by(&admin_key, &issuer)?.pem() + &admin_key.serialize_pem()))

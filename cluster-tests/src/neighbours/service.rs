@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::CertificateParams;
 use serde_json::json;
 
 use super::caller::Caller;
@@ -15,6 +15,7 @@ use super::routes::Routes;
 use super::table::{Case, DIRECTORY, Setup};
 use crate::bench::usage;
 use crate::bucket::Mock;
+use crate::client::generate_key;
 use crate::cluster::{Cluster, Plan, Shape, text};
 
 /// The number of connections that the test may have open at once.
@@ -106,5 +107,5 @@ impl Service {
 
 /// Returns the field `request` of a CertificateSigningRequest.
 fn create_signing_request() -> Result<String> {
-    Ok(STANDARD.encode(CertificateParams::default().serialize_request(&KeyPair::generate()?)?.pem()?))
+    Ok(STANDARD.encode(CertificateParams::default().serialize_request(&generate_key()?)?.pem()?))
 }

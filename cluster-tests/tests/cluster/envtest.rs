@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use cluster_tests::client::generate_key;
 use cluster_tests::client::{CONFIG_MAPS, Client, Credential, PODS};
 use cluster_tests::process::Process;
 use cluster_tests::wait::{LIMIT, until};
@@ -34,19 +35,19 @@ impl Authority {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "envtest-environment");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        Ok(Self(CertifiedIssuer::self_signed(params, KeyPair::generate()?)?))
+        Ok(Self(CertifiedIssuer::self_signed(params, generate_key()?)?))
     }
 
     fn issue_server(&self, host: &str) -> Result<(Certificate, KeyPair)> {
         let mut params = CertificateParams::new([host.to_owned()])?;
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         Ok((params.signed_by(&key, &self.0)?, key))
     }
 
     fn issue_client(&self, user: &str, group: &str) -> Result<Credential> {
         let mut params = CertificateParams::default();
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         params.distinguished_name.push(DnType::CommonName, user);
         params.distinguished_name.push(DnType::OrganizationName, group);
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);

@@ -5,11 +5,12 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cli::Cli;
+use cluster_tests::client::generate_key;
 use cluster_tests::cluster::{Cluster, Shape};
 use cluster_tests::hosts::Hosts;
 use cluster_tests::kubectl::Kubectl;
 use cluster_tests::wait::until;
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose};
 
 pub(crate) const PAGE: &str = "docs/operate/public-name.md";
 
@@ -212,7 +213,7 @@ async fn a_serving_certificate_only_for_servers_leaves_nodes_their_ca() -> Resul
     let mut params = CertificateParams::new(["api.example.org".to_owned()])?;
     params.distinguished_name.push(DnType::CommonName, "public");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let key = KeyPair::generate()?;
+    let key = generate_key()?;
 
     cluster.kill(1).await?;
     let tls = cluster.replica(1)?.data_dir.join("tls");

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use cluster_tests::binary;
 use cluster_tests::cli::Cli;
+use cluster_tests::client::generate_key;
 use cluster_tests::client::{Client, Credential, crypto_provider};
 use cluster_tests::cluster::{Cluster, Shape};
 use cluster_tests::process::{Process, is_alive};
@@ -122,7 +123,7 @@ impl Node {
     async fn start(cluster: &Cluster) -> Result<Self> {
         let [ca, token_file, data, log, pid] =
             ["proxy.crt", "join.token", "agent", "agent.log", "pid"].map(|name| cluster.directory().join(name));
-        let key = rcgen::KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = rcgen::CertificateParams::new(["127.0.0.1".to_owned()])?.self_signed(&key)?;
         std::fs::write(&ca, certificate.pem())?;
         let tls = rustls::ServerConfig::builder_with_provider(crypto_provider().into())

@@ -285,7 +285,7 @@ fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DnType, KeyPair};
+    use rcgen::{CertificateParams, DnType};
     use rustls::CertificateError;
     use rustls_pki_types::UnixTime;
 
@@ -296,7 +296,7 @@ mod tests {
         let create = |name: &str| {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, name);
-            params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").pem()
+            params.self_signed(&quilt_tls::generate_key().expect("a key")).expect("signed").pem()
         };
         let [one, other, public] = ["quiltd serving CA", "quiltd serving CA", "Public Root"].map(create);
 

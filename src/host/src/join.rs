@@ -157,7 +157,7 @@ fn read_or_create_key(file: &Path) -> anyhow::Result<KeyPair> {
         return KeyPair::from_pem(&text).with_context(|| format!("no valid private key in '{}'", file.display()));
     }
 
-    let key = KeyPair::generate()?;
+    let key = quilt_tls::generate_key()?;
     files::write_private(file, key.serialize_pem().as_bytes())?;
     Ok(key)
 }

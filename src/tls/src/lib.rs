@@ -1,5 +1,5 @@
-//! `quilt-tls`: the cryptography of all TLS connections, and a certificate verifier for clients that leaves only the
-//! decision about trust to its caller.
+//! `quilt-tls`: the cryptography of all TLS connections and certificates, and a certificate verifier for clients that
+//! leaves only the decision about trust to its caller.
 #![forbid(unsafe_code)]
 
 use std::fmt::Debug;
@@ -19,6 +19,15 @@ pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
     // A client sends a key for the first group: X25519, as in Go and OpenSSL. A server of rustls ignores this order.
     let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
     rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
+}
+
+/// Generates the private key for a certificate: ECDSA with P-256, as kubelets and k3s do.
+///
+/// # Errors
+/// The system has no random numbers.
+pub fn generate_key() -> Result<rcgen::KeyPair, rcgen::Error> {
+    // rcgen's default is P-384, which makes each handshake of a replica take a millisecond.
+    rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 /// Begins the configuration of a TLS client.

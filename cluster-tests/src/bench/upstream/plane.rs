@@ -14,6 +14,7 @@ use super::instructions::{Counter, write_wrapper};
 use crate::bench::etcd::{Etcd, version};
 use crate::bench::servers::{raise_budget, stop_backups};
 use crate::binary;
+use crate::client::generate_key;
 use crate::client::{Client, Credential};
 use crate::cluster::{Cluster, Plan, Shape, elements, free_address, text};
 use crate::process::{Process, ProcessState, ignore_host_settings};
@@ -289,7 +290,7 @@ impl Plane {
             process.start().map(|_pid| process)
         };
 
-        let secret = rcgen::KeyPair::generate()?.serialize_der();
+        let secret = generate_key()?.serialize_der();
         let token = format!("{:032x}", xxhash_rust::xxh3::xxh3_128(&secret));
         std::fs::write(directory.path().join("tokens.csv"), format!("{token},admin,admin,system:masters\n"))?;
 

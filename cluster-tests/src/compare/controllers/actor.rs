@@ -19,6 +19,7 @@ use super::selector::Selector;
 use super::stage::Stage;
 use super::{certificate, metrics};
 use crate::client::Reply;
+use crate::client::generate_key;
 use crate::cluster::text;
 use crate::compare::types::Types;
 use crate::wait::{LIMIT, until};
@@ -160,7 +161,7 @@ impl<'a> Actor<'a> {
         let kind = text(&object["kind"]);
         let name = text(&object["metadata"]["name"]);
         if kind == certificate::KIND {
-            certificate::encode_request(&mut object, &rcgen::KeyPair::generate()?)?;
+            certificate::encode_request(&mut object, &generate_key()?)?;
         }
 
         let mut collection = self.find_collection(&kind)?;

@@ -17,6 +17,7 @@ use x509_parser::prelude::FromDer;
 
 use super::server::HOST;
 use crate::client::Client;
+use crate::client::generate_key;
 use crate::cluster::{elements, text};
 
 pub(super) const KIND: &str = "CertificateSigningRequest";
@@ -41,7 +42,7 @@ pub(super) fn encode_request(object: &mut Value, key: &KeyPair) -> Result<()> {
 
 /// Requests and approves a serving certificate for the kubelet of a node. Returns it in PEM format, with its key.
 pub(super) async fn request_for_kubelet(client: &Client, node: &str) -> Result<(String, KeyPair)> {
-    let key = KeyPair::generate()?;
+    let key = generate_key()?;
     let mut request = json!({"metadata": {"generateName": "kubelet-"}, "spec": {
         "request": {"user": format!("system:node:{node}"), "group": "system:nodes", "names": [HOST]},
         "signerName": "kubernetes.io/kubelet-serving", "usages": ["digital signature", "server auth"]}});

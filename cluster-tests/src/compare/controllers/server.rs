@@ -21,6 +21,7 @@ use tokio_rustls::TlsAcceptor;
 use super::scene::Scenes;
 use super::{metrics, webhook};
 use crate::client::crypto_provider;
+use crate::client::generate_key;
 
 pub(super) const HOST: &str = "127.0.0.1";
 
@@ -34,7 +35,7 @@ pub(super) struct ScriptedServer {
 
 impl ScriptedServer {
     pub(super) async fn bind_self_signed() -> Result<Self> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?;
         Self::bind(certificate.pem(), &key).await
     }

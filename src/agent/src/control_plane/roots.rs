@@ -111,14 +111,14 @@ pub fn update(file: &str, current: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DnType, KeyPair};
+    use rcgen::{CertificateParams, DnType};
 
     use super::*;
 
     fn create(name: &str) -> String {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
-        params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").pem()
+        params.self_signed(&quilt_tls::generate_key().expect("a key")).expect("signed").pem()
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use quilt_durable as durable;
-use rcgen::{CertificateParams, DnType, KeyPair, SanType};
+use rcgen::{CertificateParams, DnType, SanType};
 use ring::digest::{SHA256, digest};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -37,7 +37,7 @@ impl KubeletCertificate {
         }
 
         let failed = |error: rcgen::Error| AgentError::Tls(error.to_string());
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = quilt_tls::generate_key().map_err(failed)?;
         let mut params = CertificateParams::new(Vec::<String>::new()).map_err(failed)?;
         params.distinguished_name.push(DnType::CommonName, name);
         params.subject_alt_names.push(SanType::IpAddress(address));

@@ -83,8 +83,9 @@ fn read_serving_pair(flags: &mut Flags, ip: IpAddr) -> anyhow::Result<PemPair> {
         (None, None) => {
             let paths = (dir.join("apiserver.crt"), dir.join("apiserver.key"));
             if !paths.0.exists() && !paths.1.exists() {
-                let own = rcgen::generate_simple_self_signed(["localhost".into(), "127.0.0.1".into(), ip.to_string()])?;
-                let pair = PemPair { certificate: own.cert.pem(), key: own.signing_key.serialize_pem() };
+                let key = quilt_tls::generate_key()?;
+                let params = rcgen::CertificateParams::new(["localhost".into(), "127.0.0.1".into(), ip.to_string()])?;
+                let pair = PemPair { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() };
                 std::fs::create_dir_all(&dir).with_context(|| format!("cannot create '{}'", dir.display()))?;
                 files::write_pair(&paths, &pair)?;
             }

@@ -228,7 +228,7 @@ impl Kubeconfig {
     /// Requests a certificate for a new key and approves the request, which stays in the cluster as a record for an
     /// hour. The private key does not leave this process.
     fn certificate(&self, cluster: &str, user: &str) -> anyhow::Result<PemPair> {
-        let key = rcgen::KeyPair::generate()?;
+        let key = quilt_tls::generate_key()?;
         let request = quilt_kube_api::client_signing_request(user, &self.groups, &key)?;
         let wanted = json!({
             "metadata": {"generateName": "kubeconfig-"},

@@ -46,7 +46,7 @@ impl Authority {
 
     /// Creates a self-signed CA. `now` is in seconds since the Unix epoch, here and below.
     pub(crate) fn create_at(common_name: &str, now: u64) -> anyhow::Result<Self> {
-        let key = KeyPair::generate()?;
+        let key = quilt_tls::generate_key()?;
         let certificate = own_params(common_name, now, time(now) + DAY * CA_DAYS).self_signed(&key)?.pem();
         Ok(Self { pair: PemPair { certificate, key: key.serialize_pem() } })
     }
@@ -100,7 +100,7 @@ impl Authority {
 
     /// Creates a private key and a certificate for it.
     pub fn issue(&self, subject: Subject<'_>) -> anyhow::Result<PemPair> {
-        let key = KeyPair::generate()?;
+        let key = quilt_tls::generate_key()?;
         Ok(PemPair { certificate: self.sign(subject, &key, validity::now())?, key: key.serialize_pem() })
     }
 
@@ -171,6 +171,18 @@ mod tests {
         assert_eq!(certificate.issuer(), ca.subject());
         let names = certificate.subject_alternative_name().expect("readable").expect("present");
         assert_eq!(names.value.general_names.len(), 2);
+    }
+
+    #[test]
+    fn keys_have_the_curve_p256() {
+        let authority = Authority::create("test CA").expect("creates");
+        let subject = Subject { common_name: "replica-1", organizations: &[], names: Vec::new() };
+        let leaf = authority.issue(subject).expect("issues");
+
+        for pair in [authority.pair(), &leaf] {
+            let key = KeyPair::from_pem(&pair.key).expect("a key");
+            assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+        }
     }
 
     /// A CA is replaced in time. Once it has expired, its certificate and its cross-signature are dropped.

@@ -291,7 +291,7 @@ mod tests {
     /// Writes a new pair into `directory`, and returns the flag for it.
     fn write(directory: &Path, stem: &str, names: &[&str], issued_at: u64) -> SniFiles {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
-        let key = rcgen::KeyPair::generate().expect("a key");
+        let key = quilt_tls::generate_key().expect("a key");
         let authority = Authority::create_at(stem, issued_at).expect("a CA");
         let certificate = authority.sign(Subject { common_name: stem, organizations: &[], names }, &key, issued_at);
         let pair = PemPair { certificate: certificate.expect("signed"), key: key.serialize_pem() };

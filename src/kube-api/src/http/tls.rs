@@ -96,7 +96,7 @@ impl ServerTrust for CaBundle {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+    use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer};
 
     use super::*;
 
@@ -104,7 +104,7 @@ mod tests {
     fn servers_are_accepted_as_in_go() {
         let authority = || {
             let mut params = CertificateParams::default();
-            let key = KeyPair::generate().expect("a key");
+            let key = quilt_tls::generate_key().expect("a key");
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             (params.self_signed(&key).expect("signed").der().to_vec(), Issuer::new(params, key))
         };
@@ -114,7 +114,7 @@ mod tests {
         let issue = |change: fn(&mut CertificateParams)| {
             let mut params = CertificateParams::new(["hook".to_owned()]).expect("a name");
             change(&mut params);
-            params.signed_by(&KeyPair::generate().expect("a key"), &issuer).expect("signed").der().to_vec()
+            params.signed_by(&quilt_tls::generate_key().expect("a key"), &issuer).expect("signed").der().to_vec()
         };
         let plain = issue(|_| {});
         let signing = issue(|params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained));

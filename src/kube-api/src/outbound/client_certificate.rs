@@ -55,7 +55,7 @@ pub(super) fn issue(outbound: &Outbound, cluster: &str) -> Result<Arc<dyn Resolv
     params.not_before = own.validity().not_before.to_datetime();
     params.not_after = own.validity().not_after.to_datetime();
 
-    let key = KeyPair::generate()?;
+    let key = quilt_tls::generate_key()?;
     let issuer = Issuer::from_ca_cert_pem(&ca.certificate, KeyPair::from_pem(&ca.key)?)?;
     chain.insert(0, params.signed_by(&key, &issuer)?.der().clone());
     let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();

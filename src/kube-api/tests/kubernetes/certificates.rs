@@ -10,7 +10,6 @@ use quilt_kube_api::control_plane::{Roster, RosterError};
 use quilt_kube_api::{PeerCertificate, client_signing_request};
 use quilt_proto::KeyPrefix;
 use quilt_raft::{Consistency, Limit};
-use rcgen::KeyPair;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde_json::{Value, json};
@@ -25,7 +24,7 @@ const KUBELET: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 /// Returns the `spec.request` of a signing request for a new key.
 pub(crate) fn request(user: &str, groups: &[&str]) -> String {
     let groups: Vec<String> = groups.iter().map(|group| (*group).to_owned()).collect();
-    let key = KeyPair::generate().expect("a key");
+    let key = quilt_tls::generate_key().expect("a key");
     STANDARD.encode(client_signing_request(user, &groups, &key).expect("a request"))
 }
 

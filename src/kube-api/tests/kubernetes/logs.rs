@@ -22,7 +22,7 @@ use quilt_kube_api::authn::external::{ExternalFiles, ExternalLogins};
 use quilt_kube_api::control_plane::{Authorities, PemPair, Roster};
 use quilt_kube_api::{ApiOptions, RootKey};
 use quilt_proto::{Key, Op, Txn};
-use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+use rcgen::{CertificateParams, DistinguishedName, DnType};
 use rustls::RootCertStore;
 use rustls::client::ResolvesClientCert;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -57,15 +57,15 @@ impl Pair {
             params
         };
 
-        let authority = rcgen::Issuer::new(named("n1-ca@1767225600"), KeyPair::generate().expect("a key"));
-        let key = KeyPair::generate().expect("a key");
+        let authority = rcgen::Issuer::new(named("n1-ca@1767225600"), quilt_tls::generate_key().expect("a key"));
+        let key = quilt_tls::generate_key().expect("a key");
         let certificate = named("n1@1767225600").signed_by(&key, &authority).expect("a certificate");
         Self { certificate: certificate.der().clone(), key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
     }
 
     /// Requests and approves a serving certificate for the kubelet of `node` in the built-in cluster.
     pub(crate) async fn issued(plane: &Plane, node: &str) -> Self {
-        let key = KeyPair::generate().expect("a key");
+        let key = quilt_tls::generate_key().expect("a key");
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
@@ -403,8 +403,8 @@ const CONTROL_PLANE: &str = "quilt:control-plane";
 async fn the_certificate_for_nodes_names_their_cluster() {
     let mut params = CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let ca_key = KeyPair::generate().expect("a key");
-    let key = KeyPair::generate().expect("a key");
+    let ca_key = quilt_tls::generate_key().expect("a key");
+    let key = quilt_tls::generate_key().expect("a key");
     let ca = params.self_signed(&ca_key).expect("a CA");
     let serving = PemPair { certificate: ca.pem(), key: ca_key.serialize_pem() };
     let own = CertificateParams::default().signed_by(&key, &rcgen::Issuer::new(params, ca_key)).expect("a certificate");

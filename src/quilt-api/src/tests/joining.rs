@@ -200,7 +200,9 @@ fn signing_request(signer: &str, node: &str, names: &[&str]) -> Value {
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
     params.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
-    let request = params.serialize_request(&KeyPair::generate().expect("a key")).expect("a request");
+    let request = params
+        .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"))
+        .expect("a request");
     let usage = if names.is_empty() { "client auth" } else { "server auth" };
     json!({"metadata": {"generateName": "csr-"}, "spec": {"request": STANDARD.encode(request.pem().expect("PEM")),
         "signerName": format!("kubernetes.io/{signer}"), "usages": ["digital signature", usage]}})

@@ -61,7 +61,7 @@ impl AnonymousConnections {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DnType, KeyPair};
+    use rcgen::{CertificateParams, DnType};
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
@@ -81,7 +81,7 @@ mod tests {
         ] {
             let mut params = CertificateParams::new(Vec::from_iter(host.map(str::to_owned))).expect("names");
             params.distinguished_name.push(DnType::CommonName, name);
-            let certificate = params.self_signed(&KeyPair::generate().expect("a key")).expect("signed");
+            let certificate = params.self_signed(&quilt_tls::generate_key().expect("a key")).expect("signed");
 
             assert_eq!(is_control_plane(certificate.der(), "shop", &replicas), is_accepted, "{name} {host:?}");
         }

@@ -32,7 +32,7 @@ pub(crate) struct FakeControlPlane {
 pub(crate) fn authority() -> CertifiedIssuer<'static, KeyPair> {
     let mut params = CertificateParams::new(Vec::<String>::new()).expect("params");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    CertifiedIssuer::self_signed(params, KeyPair::generate().expect("key")).expect("ca")
+    CertifiedIssuer::self_signed(params, quilt_tls::generate_key().expect("key")).expect("ca")
 }
 
 impl FakeControlPlane {
@@ -65,7 +65,7 @@ impl FakeControlPlane {
     pub(crate) async fn listen(&self, index: usize, ip: &str) -> Server {
         let mut params = CertificateParams::new(["kubernetes.default.svc".to_owned()]).expect("params");
         params.subject_alt_names.push(SanType::IpAddress("127.0.0.1".parse().expect("ip")));
-        let key = KeyPair::generate().expect("key");
+        let key = quilt_tls::generate_key().expect("key");
         let certificate = params.signed_by(&key, &self.authority).expect("leaf");
 
         let tls = server_tls(&certificate, &key);
@@ -187,7 +187,7 @@ impl FakeControlPlane {
             let mut params = CertificateParams::new(Vec::<String>::new()).expect("params");
             params.distinguished_name.push(rcgen::DnType::CommonName, name);
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-            let key = KeyPair::generate().expect("key");
+            let key = quilt_tls::generate_key().expect("key");
             let certificate = params.signed_by(&key, issuer).expect("leaf");
             let pem = format!("{}{}", certificate.pem(), key.serialize_pem());
             builder = builder.identity(reqwest::Identity::from_pem(pem.as_bytes()).expect("identity"));

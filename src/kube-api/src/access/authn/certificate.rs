@@ -164,7 +164,7 @@ impl PresentedCertificate {
 mod tests {
     use quilt_proto::{Op, ReplicaId, Txn};
     use quilt_raft::{Consistency, Replica};
-    use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
+    use rcgen::ExtendedKeyUsagePurpose;
     use serde_json::json;
     use x509_parser::certification_request::X509CertificationRequest;
     use x509_parser::prelude::FromDer;
@@ -185,7 +185,7 @@ mod tests {
     fn issue(authority: &ClientAuthority, usage: ExtendedKeyUsagePurpose) -> PresentedCertificate {
         let mut params = valid(NOW, 3600);
         params.extended_key_usages.push(usage);
-        let key = KeyPair::generate().expect("a key");
+        let key = quilt_tls::generate_key().expect("a key");
         let request = crate::access::authn::der::client_signing_request("jane", &["dev".into(), "ops".into()], &key)
             .expect("a request");
         let (_, pem) = x509_parser::pem::parse_x509_pem(request.as_bytes()).expect("PEM");

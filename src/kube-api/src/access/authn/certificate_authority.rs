@@ -189,7 +189,7 @@ impl ClientAuthority {
         let id = fresh_id().replace('-', "");
         let stored_at = key(cluster, AUTHORITIES, &id)?;
 
-        let private = KeyPair::generate()?;
+        let private = quilt_tls::generate_key()?;
         let mut params = valid(now_secs, AUTHORITY_SECS);
         params.distinguished_name.push(DnType::OrganizationName, cluster);
         params.distinguished_name.push(DnType::CommonName, format!("{COMMON_NAME}{id}"));

@@ -56,7 +56,7 @@ impl FrontProxy {
         self.0.get_or_insert_with(&(cluster.to_owned(), fingerprint(&root), now_secs / USED_SECS), || {
             let (authority, authority_key) = authority(&root, cluster)?;
             let mut params = valid(now_secs, VALID_SECS);
-            let key = KeyPair::generate()?;
+            let key = quilt_tls::generate_key()?;
             params.distinguished_name.push(DnType::CommonName, CLIENT);
             params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

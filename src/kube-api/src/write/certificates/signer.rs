@@ -138,13 +138,13 @@ fn check_client_usages(usages: &[&str]) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, KeyPair};
+    use rcgen::CertificateParams;
 
     use super::*;
     use crate::access::authn::der::client_signing_request;
 
     fn request(user: &str, groups: &[&str], names: &[&str]) -> SigningRequest {
-        let key = KeyPair::generate().expect("a key");
+        let key = quilt_tls::generate_key().expect("a key");
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let with_names = CertificateParams::new(names).expect("names").serialize_request(&key).expect("a request");
         let names = SigningRequest::parse(with_names.pem().expect("PEM").as_bytes()).expect("valid").names;

@@ -93,7 +93,7 @@ fn alternative_name(name: &GeneralName<'_>) -> Option<SanType> {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DnType, DnValue, KeyPair};
+    use rcgen::{CertificateParams, DnType, DnValue};
 
     use super::*;
 
@@ -105,7 +105,7 @@ mod tests {
             params.distinguished_name.push(DnType::CommonName, DnValue::BmpString(user.try_into().expect("BMP")));
             let group = DnValue::TeletexString("dev".try_into().expect("T61"));
             params.distinguished_name.push(DnType::OrganizationName, group);
-            let request = params.serialize_request(&KeyPair::generate().expect("a key")).expect("a request");
+            let request = params.serialize_request(&quilt_tls::generate_key().expect("a key")).expect("a request");
             SigningRequest::parse(request.pem().expect("PEM").as_bytes())
         };
 
