@@ -1,6 +1,7 @@
 // The options of jemalloc (decision 33). It reads them at the first allocation, which comes before `main`.
 
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -31,3 +32,17 @@ void choose_allocator_options(int argc, char **argv, char **environment) {
 // This runs before the constructors of libraries, which allocate.
 __attribute__((section(".preinit_array"), used)) static void (*const before_libraries)(int, char **, char **) =
     choose_allocator_options;
+
+// An arena maps its memory in regions that grow, and those below this size are its first 11 MiB.
+#define HUGE_REGION_BYTES_MIN (4 << 20)
+
+int __real_madvise(void *address, size_t bytes, int advice);
+
+// The linker puts this in the place of `madvise`. It asks for no huge pages in small regions, where most of such a page
+// would stay unused in the arena of each CPU. jemalloc has no option for that.
+int __wrap_madvise(void *address, size_t bytes, int advice) {
+    if (advice == MADV_HUGEPAGE && bytes < HUGE_REGION_BYTES_MIN) {
+        return 0;
+    }
+    return __real_madvise(address, bytes, advice);
+}

@@ -90,6 +90,30 @@ mod tests {
         assert_eq!(super::read_thread_bytes(), before);
     }
 
+    /// Whether the mapping with this buffer has asked for huge pages.
+    fn wants_huge_pages(buffer: &[u8]) -> bool {
+        let contains_buffer = |line: &str| {
+            let (start, end) = line.split_once(' ')?.0.split_once('-')?;
+            let range = usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?;
+            Some(range.contains(&buffer.as_ptr().addr()))
+        };
+
+        let mappings = std::fs::read_to_string("/proc/self/smaps").unwrap();
+        let mut lines = mappings.lines().skip_while(|line| contains_buffer(line) != Some(true));
+        let flags = lines.find_map(|line| line.strip_prefix("VmFlags:")).unwrap();
+        flags.split_whitespace().any(|flag| flag == "hg")
+    }
+
+    #[test]
+    fn only_a_large_arena_asks_for_huge_pages() {
+        let setting = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
+        let options = b"opt.thp\0".name().read().map(|thp: &str| thp.to_owned()).unwrap();
+        let has_to_ask = setting.contains("[madvise]") && options.starts_with("always");
+
+        assert!(!wants_huge_pages(&vec![0; 64]));
+        assert_eq!(wants_huge_pages(&vec![0; 32 << 20]), has_to_ask);
+    }
+
     #[test]
     fn a_panic_of_any_thread_ends_the_process() {
         if std::env::var_os("IS_CHILD_OF_TEST").is_some() {
