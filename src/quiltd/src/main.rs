@@ -110,8 +110,11 @@ mod tests {
         let options = b"opt.thp\0".name().read().map(|thp: &str| thp.to_owned()).unwrap();
         let has_to_ask = setting.contains("[madvise]") && options.starts_with("always");
 
-        assert!(!wants_huge_pages(&vec![0; 64]));
-        assert_eq!(wants_huge_pages(&vec![0; 32 << 20]), has_to_ask);
+        let small = std::hint::black_box(vec![0; 64]);
+        assert!(!wants_huge_pages(&small));
+
+        let large = std::hint::black_box(vec![0; 32 << 20]);
+        assert_eq!(wants_huge_pages(&large), has_to_ask);
     }
 
     #[test]
