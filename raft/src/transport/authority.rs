@@ -14,7 +14,7 @@ pub(crate) struct Authority {
 
 impl Authority {
     pub(crate) fn new() -> Self {
-        let key = KeyPair::generate().expect("a key");
+        let key = quilt_tls::generate_key().expect("a key");
         let mut params = CertificateParams::new(Vec::<String>::new()).expect("params");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let root = params.self_signed(&key).expect("self-signed").der().clone();
@@ -27,7 +27,7 @@ impl Authority {
 
     /// A certificate for any name, with its key.
     pub(crate) fn certify(&self, name: String) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
-        let key = KeyPair::generate().expect("a key");
+        let key = quilt_tls::generate_key().expect("a key");
         let leaf = CertificateParams::new(vec![name]).expect("params").signed_by(&key, &self.issuer).expect("signed");
         (leaf.der().clone(), PrivateKeyDer::Pkcs8(key.serialize_der().into()))
     }
