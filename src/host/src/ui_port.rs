@@ -13,7 +13,7 @@ use reqwest::Url;
 use rustls::server::NoClientAuth;
 
 use crate::identity::names;
-use crate::tls::acceptor::Acceptor;
+use crate::tls::acceptor::{Acceptor, build_acceptor};
 use crate::tls::live::LiveCertificate;
 use crate::tls::{files, validity};
 
@@ -62,7 +62,7 @@ impl UiFlags {
         }
         anyhow::ensure!(!origins.is_empty(), "--ui-cert names no single host: set --ui-url https://HOST:PORT");
 
-        let acceptor = Acceptor::new(Arc::<LiveCertificate>::clone(&certificate), Arc::new(NoClientAuth));
+        let acceptor = build_acceptor(Arc::<LiveCertificate>::clone(&certificate), Arc::new(NoClientAuth));
         Ok(Some(UiPort { listen, origins, acceptor, paths, certificate }))
     }
 }

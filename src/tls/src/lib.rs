@@ -2,6 +2,8 @@
 //! leaves only the decision about trust to its caller.
 #![forbid(unsafe_code)]
 
+mod acceptor;
+
 use std::fmt::Debug;
 use std::sync::Arc;
 
@@ -10,6 +12,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme, WantsVerifier};
+
+pub use self::acceptor::{Acceptor, fast_crypto_provider};
 
 /// The cryptography of all TLS connections.
 #[must_use]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use quilt_proto::ReplicaId;
-use quilt_tls::crypto_provider;
+use quilt_tls::fast_crypto_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -69,7 +69,7 @@ fn build_configs(id: ReplicaId, identity: PeerIdentity) -> Result<Configs, OpenE
         return Err(refused(format!("the certificate does not carry the name {}", peer_name(id))));
     }
 
-    let provider = Arc::new(crypto_provider());
+    let provider = Arc::new(fast_crypto_provider());
     let mut store = RootCertStore::empty();
     for root in roots {
         store.add(root).map_err(refused)?;

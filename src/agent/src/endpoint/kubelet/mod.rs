@@ -23,6 +23,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use quilt_api_types::nodes::NodeEndpoint;
 use quilt_streams::tunnel;
+use quilt_tls::Acceptor;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::CertificateDer;
@@ -30,7 +31,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
 use tracing::{Instrument, debug};
 
 use self::clients::AnonymousConnections;
@@ -75,7 +75,7 @@ enum Entrance {
 #[derive(Clone)]
 pub(crate) struct KubeletServer {
     /// Replaced when the control plane gets new CAs.
-    tls: Arc<Mutex<TlsAcceptor>>,
+    tls: Arc<Mutex<Acceptor>>,
     streaming: Streaming,
     metrics: Arc<NodeMetrics>,
     pods: Arc<Pods>,
@@ -214,7 +214,7 @@ async fn wait_until_idle(requests: &Notify) {
 fn build_acceptor(
     certificate: &KubeletCertificate,
     authority: &[CertificateDer<'static>],
-) -> Result<TlsAcceptor, AgentError> {
+) -> Result<Acceptor, AgentError> {
     let failed = |error: &dyn std::fmt::Display| AgentError::Tls(error.to_string());
     let mut roots = RootCertStore::empty();
     for root in authority {
@@ -222,19 +222,20 @@ fn build_acceptor(
     }
 
     let provider = Arc::new(quilt_tls::crypto_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
         .allow_unauthenticated()
         .build()
         .map_err(|error| failed(&error))?;
 
-    let mut config = ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| failed(&error))?
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(vec![certificate.certificate()], certificate.key())
-        .map_err(|error| failed(&error))?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(config)))
+    let configure = |provider| {
+        let mut config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(Arc::clone(&verifier))
+            .with_single_cert(vec![certificate.certificate()], certificate.key())?;
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Ok::<_, rustls::Error>(config)
+    };
+    Acceptor::new(configure).map_err(|error| failed(&error))
 }
 
 /// Answers a request for metrics. Returns `None` if the path is not a metrics path.
