@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Pass the C source to the linker. rustc links with the C compiler, which then also compiles that source.
     println!("cargo:rerun-if-changed=src/allocator.c");
     println!("cargo:rustc-link-arg-bins={}", env::current_dir()?.join("src/allocator.c").display());
+    // Calls of `madvise` go to `__wrap_madvise` in that source.
     println!("cargo:rustc-link-arg-bins=-Wl,--wrap=madvise");
 
     println!("cargo:rustc-env=QUILTD_COMMIT={}", commit().as_deref().unwrap_or("unknown"));

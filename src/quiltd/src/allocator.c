@@ -33,10 +33,8 @@ void choose_allocator_options(int argc, char **argv, char **environment) {
 __attribute__((section(".preinit_array"), used)) static void (*const before_libraries)(int, char **, char **) =
     choose_allocator_options;
 
-// An arena maps its memory in regions that grow, and those below this size are its first 11 MiB.
+// An arena maps its memory in regions that grow, and those below this size have 2, 2.5, 3 and 3.5 MiB.
 #define HUGE_REGION_BYTES_MIN (4 << 20)
-
-int __real_madvise(void *address, size_t bytes, int advice);
 
 // The linker puts this in the place of `madvise`. It asks for no huge pages in small regions, where most of such a page
 // would stay unused in the arena of each CPU. jemalloc has no option for that.
@@ -44,5 +42,5 @@ int __wrap_madvise(void *address, size_t bytes, int advice) {
     if (advice == MADV_HUGEPAGE && bytes < HUGE_REGION_BYTES_MIN) {
         return 0;
     }
-    return __real_madvise(address, bytes, advice);
+    return syscall(SYS_madvise, address, bytes, advice);
 }

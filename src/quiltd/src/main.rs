@@ -104,17 +104,20 @@ mod tests {
         flags.split_whitespace().any(|flag| flag == "hg")
     }
 
+    /// jemalloc asks only if the kernel's setting is `madvise`.
     #[test]
     fn only_a_large_arena_asks_for_huge_pages() {
         let setting = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
         let options = b"opt.thp\0".name().read().map(|thp: &str| thp.to_owned()).unwrap();
         let has_to_ask = setting.contains("[madvise]") && options.starts_with("always");
 
-        let small = std::hint::black_box(vec![0; 64]);
-        assert!(!wants_huge_pages(&small));
+        // A new arena has nothing but these buffers.
+        let arena: u32 = b"arenas.create\0".name().read().unwrap();
+        b"thread.arena\0".name().write(arena).unwrap();
+        let buffers: Vec<Vec<u8>> = (0..16).map(|_| std::hint::black_box(vec![0; 1 << 20])).collect();
 
-        let large = std::hint::black_box(vec![0; 32 << 20]);
-        assert_eq!(wants_huge_pages(&large), has_to_ask);
+        assert!(!wants_huge_pages(&buffers[0]));
+        assert_eq!(wants_huge_pages(&buffers[15]), has_to_ask);
     }
 
     #[test]

@@ -78,5 +78,11 @@ fn the_keeper_of_a_container_has_no_huge_pages() {
 
     let printed = String::from_utf8_lossy(&output.stderr);
     assert_eq!(printed.split_whitespace().collect::<Vec<_>>(), ["AnonHugePages:", "0", "kB"], "{output:?}");
+
+    // No small arena asks for huge pages, so only the options show that a keeper also refuses those of the kernel.
+    let mut keeper = Command::new(env!("CARGO_BIN_EXE_quiltd"));
+    keeper.args(["container-keeper", &exit_file, "/bin/true", "true"]).env("MALLOC_CONF", "confirm_conf:true");
+    let output = keeper.output().expect("it starts");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("thp:never"), "{output:?}");
     std::fs::remove_file(exit_file).expect("the keeper has written it");
 }
