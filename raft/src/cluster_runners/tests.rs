@@ -389,7 +389,9 @@ impl ClusterRunner for Busy {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+/// The test counts steps, so it needs a runtime with a single thread. On any other, each step moves the other tasks to
+/// a new thread, and those can take any number of steps while the kernel keeps the first thread waiting.
+#[tokio::test]
 async fn more_clusters_give_a_tenant_no_more_time() {
     let replica = Replica::memory(ReplicaId(1)).await;
     let threads = replica.pools().measure().into_iter().find(|pool| pool.spec.name == CONTROLLER_THREADS.name);
