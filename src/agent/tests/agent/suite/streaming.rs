@@ -112,6 +112,31 @@ impl WebSocketClient {
     }
 }
 
+/// Starts a Pod that runs `script` once the returned client is attached to it. `extras` has further fields of the
+/// container. Until then, the container prints dots on its standard error.
+///
+/// containerd passes on a client's input before it has attached the outputs, and the standard error last. Only a dot
+/// therefore shows that the client gets all that follows.
+async fn start_attached(plane: &Plane, name: &str, script: &str, extras: Value) -> WebSocketClient {
+    let attached = plane.directory.path().join(format!("{name}-is-attached"));
+    let script = format!("until [ -e {} ]; do printf . >&2; sleep 0.02; done; {script}", attached.display());
+    let tty = if extras["tty"] == true { "&tty=1" } else { "" };
+
+    let mut container = extras;
+    container["name"] = json!("main");
+    container["command"] = json!(["/bin/sh", "-c", script]);
+    plane.place_spec(name, json!({"restartPolicy": "Never", "containers": [container]}), json!({}));
+    plane.report(name, "running", |report| report["state"] == "running").await;
+
+    let tail = format!("/attach/default/{name}/uid-{name}/main?input=1&output=1&error=1{tty}");
+    let mut client = WebSocketClient::open(plane, &tail, &[]).await;
+    let receive_dot = async { while !client.read_frame().await.1.ends_with(b".") {} };
+    timeout(LIMIT, receive_dot).await.expect("the output is attached");
+
+    std::fs::write(attached, "").expect("a file");
+    client
+}
+
 const EXEC_WITH_PIPES: &str = "/exec/default/p/uid-p/main?input=1&output=1&error=1";
 const EXEC_WITH_TERMINAL: &str = "/exec/default/p/uid-p/main?input=1&output=1&error=1&tty=1";
 
@@ -185,17 +210,11 @@ async fn attached_clients_lose_nothing(plane: &Plane) {
     let result = plane.directory.path().join("result");
     // The `exit` keeps the shell running and the output open. When the output ends, containerd detaches every client.
     let count = format!("wc -c > {}; exit", result.display());
-    for (name, script) in [("writes", "read -r go; head -c 20000000 /dev/zero"), ("reads", &count)] {
-        let container = json!({"name": "main", "command": ["/bin/sh", "-c", script], "stdin": true, "stdinOnce": true});
-        plane.place_spec(name, json!({"restartPolicy": "Never", "containers": [container]}), json!({}));
-        plane.report(name, "running", |report| report["state"] == "running").await;
-    }
+    let once = json!({"stdin": true, "stdinOnce": true});
+    let mut slow = start_attached(plane, "writes", "read -r go; head -c 20000000 /dev/zero", once.clone()).await;
+    let mut leaving = start_attached(plane, "reads", &count, once).await;
 
-    let attach = |name: &str| format!("/attach/default/{name}/uid-{name}/main?input=1&output=1");
-    let mut slow = WebSocketClient::open(plane, &attach("writes"), &[]).await;
     slow.send(STDIN, b"go\n").await;
-
-    let mut leaving = WebSocketClient::open(plane, &attach("reads"), &[]).await;
     leaving.send(STDIN, &vec![7; 3_000_000]).await;
     leaving.leave().await;
 
@@ -237,16 +256,7 @@ async fn clients_attach_to_containers(plane: &Plane) {
         ("once", "cat; echo end >&2".to_owned(), json!({"stdin": true, "stdinOnce": true})),
         ("typed", format!("{until_sized}; read -r line; echo \"<$line>\""), json!({"stdin": true, "tty": true})),
     ] {
-        let mut container = json!({"name": "main", "command": ["/bin/sh", "-c", script]});
-        for (field, value) in extras.as_object().expect("an object") {
-            container[field] = value.clone();
-        }
-        plane.place_spec(name, json!({"restartPolicy": "Never", "containers": [container]}), json!({}));
-        plane.report(name, "running", |report| report["state"] == "running").await;
-
-        let tty = if name == "typed" { "&tty=1" } else { "" };
-        let tail = format!("/attach/default/{name}/uid-{name}/main?input=1&output=1&error=1{tty}");
-        let mut client = WebSocketClient::open(plane, &tail, &[]).await;
+        let mut client = start_attached(plane, name, &script, extras).await;
         client.send(RESIZE, br#"{"Width":100,"Height":40}"#).await;
         client.send(STDIN, b"hello\n").await;
         client.send(CLOSE, &[STDIN]).await;
@@ -255,7 +265,7 @@ async fn clients_attach_to_containers(plane: &Plane) {
         assert_eq!(received.status["status"], "Success");
         if name == "once" {
             assert_eq!(received.stdout, "hello\n");
-            assert_eq!(received.stderr, "end\n");
+            assert_eq!(received.stderr.trim_start_matches('.'), "end\n");
         } else {
             assert!(received.stdout.ends_with("<hello>\r\n"), "{:?}", received.stdout);
         }
