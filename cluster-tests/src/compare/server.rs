@@ -15,8 +15,7 @@ use tempfile::TempDir;
 
 use super::mutation::set;
 use super::suite::{Base, Case, Group};
-use crate::client::generate_key;
-use crate::client::{Client, Credential};
+use crate::client::{Client, Credential, generate_key};
 use crate::cluster::free_address;
 use crate::process::Process;
 use crate::wait::{LIMIT, until};

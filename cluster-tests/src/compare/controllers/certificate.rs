@@ -16,8 +16,7 @@ use x509_parser::pem::{Pem, parse_x509_pem};
 use x509_parser::prelude::FromDer;
 
 use super::server::HOST;
-use crate::client::Client;
-use crate::client::generate_key;
+use crate::client::{Client, generate_key};
 use crate::cluster::{elements, text};
 
 pub(super) const KIND: &str = "CertificateSigningRequest";

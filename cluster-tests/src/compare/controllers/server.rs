@@ -20,8 +20,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::scene::Scenes;
 use super::{metrics, webhook};
-use crate::client::crypto_provider;
-use crate::client::generate_key;
+use crate::client::{crypto_provider, generate_key};
 
 pub(super) const HOST: &str = "127.0.0.1";
 
