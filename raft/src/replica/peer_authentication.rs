@@ -153,6 +153,8 @@ async fn connect_with(
     let mut socket = TcpStream::connect(address).await?;
     socket.write_all(&[Purpose::Control.byte()]).await?;
     let stream = TlsConnector::from(Arc::new(config)).connect(tls::server_name(1), socket).await?;
+
+    // This client also offers P-384, as the last release does, but sends no key for it.
     let handshake = stream.get_ref().1.handshake_kind();
     assert_eq!(handshake, Some(rustls::HandshakeKind::Full), "the replica has asked for another key exchange");
 

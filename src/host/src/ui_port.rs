@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::Context;
 use quilt_kube_api::control_plane::PemPair;
 use quilt_raft::until_next_check;
+use quilt_tls::Acceptor;
 use reqwest::Url;
 use rustls::server::NoClientAuth;
 
 use crate::identity::names;
-use crate::tls::acceptor::{Acceptor, build_acceptor};
 use crate::tls::live::LiveCertificate;
 use crate::tls::{files, validity};
 
@@ -62,7 +62,7 @@ impl UiFlags {
         }
         anyhow::ensure!(!origins.is_empty(), "--ui-cert names no single host: set --ui-url https://HOST:PORT");
 
-        let acceptor = build_acceptor(Arc::<LiveCertificate>::clone(&certificate), Arc::new(NoClientAuth));
+        let acceptor = Acceptor::new(Arc::<LiveCertificate>::clone(&certificate), Arc::new(NoClientAuth));
         Ok(Some(UiPort { listen, origins, acceptor, paths, certificate }))
     }
 }

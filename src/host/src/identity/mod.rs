@@ -20,6 +20,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use quilt_kube_api::control_plane::{Authorities, PemPair};
 use quilt_proto::ReplicaId;
+use quilt_tls::Acceptor;
 use rustls::server::ResolvesServerCert;
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +29,6 @@ use self::names::Wanted;
 use self::renewal::Source;
 use self::root_key::KeyFile;
 use crate::http::{certificates, private_key};
-use crate::tls::acceptor::{Acceptor, build_acceptor};
 use crate::tls::any_client::AnyClient;
 use crate::tls::authority::{Authority, Subject};
 use crate::tls::files::{self, ReplicaFiles};
@@ -247,5 +247,5 @@ fn peer_identity(pair: &PemPair, authority: &str) -> anyhow::Result<quilt_raft::
 
 /// Builds the TLS acceptor of the API listener. Client certificates are optional.
 pub fn acceptor(certificate: Arc<dyn ResolvesServerCert>) -> Acceptor {
-    build_acceptor(certificate, Arc::new(AnyClient))
+    Acceptor::new(certificate, Arc::new(AnyClient))
 }

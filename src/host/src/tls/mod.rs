@@ -1,7 +1,6 @@
 //! The X.509 certificates of the control plane: issuing them ([`authority`]), inspecting them ([`validity`]), their
-//! [`files`], and their use in TLS ([`acceptor`], [`live`], [`sni`]).
+//! [`files`], and their use in TLS ([`live`], [`sni`]).
 
-pub mod acceptor;
 pub(crate) mod any_client;
 pub mod authority;
 pub mod files;

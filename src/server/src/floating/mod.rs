@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quilt_api_types::operators::Vip;
-use quilt_host::tls::acceptor::Acceptor;
 use quilt_kube_api::Api;
 use quilt_kube_api::control_plane::Roster;
 use quilt_proto::leader_service::LeaderRequest;
 use quilt_raft::{Consistency, Leadership};
+use quilt_tls::Acceptor;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 

@@ -11,8 +11,8 @@ use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use ipnet::IpNet;
 use quilt_api_types::agents::{PASSTHROUGH_HEADER, PASSTHROUGH_PATH, PASSTHROUGH_PROTOCOL};
-use quilt_host::tls::acceptor::Acceptor;
 use quilt_kube_api::http::headers::{FORWARDED_FOR, is_proxied};
+use quilt_tls::Acceptor;
 
 /// The response headers that nginx takes as commands. A tenant's Pod behind the subresource `proxy` could send them.
 const NGINX_COMMANDS: [&str; 5] =

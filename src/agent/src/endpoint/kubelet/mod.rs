@@ -24,8 +24,9 @@ use hyper_util::server::conn::auto;
 use quilt_api_types::nodes::NodeEndpoint;
 use quilt_streams::tunnel;
 use quilt_tls::Acceptor;
+use rustls::RootCertStore;
 use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -222,20 +223,14 @@ fn build_acceptor(
     }
 
     let provider = Arc::new(quilt_tls::crypto_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
         .allow_unauthenticated()
         .build()
         .map_err(|error| failed(&error))?;
 
-    let configure = |provider| {
-        let mut config = ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_client_cert_verifier(Arc::clone(&verifier))
-            .with_single_cert(vec![certificate.certificate()], certificate.key())?;
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok::<_, rustls::Error>(config)
-    };
-    Acceptor::new(configure).map_err(|error| failed(&error))
+    let certified = CertifiedKey::from_der(vec![certificate.certificate()], certificate.key(), &provider);
+    let certified = certified.map_err(|error| failed(&error))?;
+    Ok(Acceptor::new(Arc::new(SingleCertAndKey::from(certified)), verifier))
 }
 
 /// Answers a request for metrics. Returns `None` if the path is not a metrics path.
