@@ -61,6 +61,7 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
 
     for package in workspace.members() {
         errors.extend(check_manifest(root, &package.name, &package.manifest_path)?);
+        errors.extend(check_tests_are_run(root, &package.manifest_path, &files)?);
     }
     errors.extend(check_crate_lints(root, &files)?);
     errors.extend(manual::check(&documents));
@@ -173,6 +174,22 @@ fn check_manifest(root: &Path, package: &str, path: &Path) -> Result<Vec<String>
     Ok(errors)
 }
 
+/// Checks that a crate with `test = false` in its manifest has no unit tests, which would never run.
+fn check_tests_are_run(root: &Path, manifest: &Path, files: &[String]) -> Result<Vec<String>> {
+    if !read(manifest)?.lines().any(|line| line == "test = false") {
+        return Ok(Vec::new());
+    }
+
+    let sources = manifest.with_file_name("src");
+    let mut errors = Vec::new();
+    for name in files.iter().filter(|name| root.join(name).starts_with(&sources)) {
+        if read(&root.join(name))?.contains("#[cfg(test)]") {
+            errors.push(format!("{name}: its tests never run: remove test = false from {}", shown(root, manifest)));
+        }
+    }
+    Ok(errors)
+}
+
 /// Checks that the `clippy.toml` of each crate repeats the bans of the `clippy.toml` at the root. Clippy reads only the
 /// nearest of these files.
 fn check_crate_lints(root: &Path, files: &[String]) -> Result<Vec<String>> {
@@ -245,6 +262,20 @@ mod tests {
         }
         for line in ["foreign", "FOREIGN", "sovereignty"] {
             assert!(!has_word(line, "reign"), "{line}");
+        }
+    }
+
+    #[test]
+    fn tests_that_never_run_are_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let manifest = dir.path().join("Cargo.toml");
+        std::fs::create_dir(dir.path().join("src")).unwrap();
+        std::fs::write(dir.path().join("src/lib.rs"), "#[cfg(test)]\nmod tests {}\n").unwrap();
+
+        for (setting, count) in [("test = false", 1), ("doctest = false", 0)] {
+            std::fs::write(&manifest, format!("[lib]\n{setting}\n")).unwrap();
+            let errors = check_tests_are_run(dir.path(), &manifest, &["src/lib.rs".to_owned()]).unwrap();
+            assert_eq!(errors.len(), count, "{setting}");
         }
     }
 
