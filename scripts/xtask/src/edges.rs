@@ -76,6 +76,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
     (
         "quilt-server",
         &[
+            "quilt-tls",
             "quilt-proto",
             "quilt-shares",
             "quilt-durable",
