@@ -176,14 +176,15 @@ fn check_manifest(root: &Path, package: &str, path: &Path) -> Result<Vec<String>
 
 /// Checks that a crate with `test = false` in its manifest has no unit tests, which would never run.
 fn check_tests_are_run(root: &Path, manifest: &Path, files: &[String]) -> Result<Vec<String>> {
-    if !read(manifest)?.lines().any(|line| line == "test = false") {
+    if !read(manifest)?.lines().any(|line| line.starts_with("test = false")) {
         return Ok(Vec::new());
     }
 
     let sources = manifest.with_file_name("src");
     let mut errors = Vec::new();
     for name in files.iter().filter(|name| root.join(name).starts_with(&sources)) {
-        if read(&root.join(name))?.contains("#[cfg(test)]") {
+        let text = read(&root.join(name))?;
+        if ["#[test]", "#[tokio::test"].iter().any(|attribute| text.contains(attribute)) {
             errors.push(format!("{name}: its tests never run: remove test = false from {}", shown(root, manifest)));
         }
     }
@@ -270,7 +271,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let manifest = dir.path().join("Cargo.toml");
         std::fs::create_dir(dir.path().join("src")).unwrap();
-        std::fs::write(dir.path().join("src/lib.rs"), "#[cfg(test)]\nmod tests {}\n").unwrap();
+        std::fs::write(dir.path().join("src/lib.rs"), "#[test]\nfn it_works() {}\n").unwrap();
 
         for (setting, count) in [("test = false", 1), ("doctest = false", 0)] {
             std::fs::write(&manifest, format!("[lib]\n{setting}\n")).unwrap();
