@@ -112,23 +112,32 @@ impl WebSocketClient {
     }
 }
 
-/// Starts a Pod that runs `script` once the returned client is attached to it. `extras` has further fields of the
-/// container. Until then, the container prints dots on its standard error.
-///
-/// containerd passes on a client's input before it has attached the outputs, and the standard error last. Only a dot
-/// therefore shows that the client gets all that follows.
-async fn start_attached(plane: &Plane, name: &str, script: &str, extras: Value) -> WebSocketClient {
-    let attached = plane.directory.path().join(format!("{name}-is-attached"));
-    let script = format!("until [ -e {} ]; do printf . >&2; sleep 0.02; done; {script}", attached.display());
-    let tty = if extras["tty"] == true { "&tty=1" } else { "" };
-
+/// Starts a Pod whose container runs `script`, and has the fields of `extras`.
+async fn start_script(plane: &Plane, name: &str, script: &str, extras: Value) {
     let mut container = extras;
     container["name"] = json!("main");
     container["command"] = json!(["/bin/sh", "-c", script]);
+
     plane.place_spec(name, json!({"restartPolicy": "Never", "containers": [container]}), json!({}));
     plane.report(name, "running", |report| report["state"] == "running").await;
+}
 
+/// Starts a Pod like [`start_script`], and returns a client that gets the whole answer to its input.
+///
+/// containerd passes on a client's input before it has attached the outputs, and attaches the standard error last. So
+/// with that runtime, the container first prints dots on its standard error until the client has seen one.
+async fn start_attached(plane: &Plane, name: &str, script: &str, extras: Value) -> WebSocketClient {
+    let tty = if extras["tty"] == true { "&tty=1" } else { "" };
     let tail = format!("/attach/default/{name}/uid-{name}/main?input=1&output=1&error=1{tty}");
+    if !plane.isolates() {
+        start_script(plane, name, script, extras).await;
+        return WebSocketClient::open(plane, &tail, &[]).await;
+    }
+
+    let attached = plane.directory.path().join(format!("{name}-is-attached"));
+    let script = format!("until [ -e {} ]; do printf . >&2; sleep 0.02; done; {script}", attached.display());
+    start_script(plane, name, &script, extras).await;
+
     let mut client = WebSocketClient::open(plane, &tail, &[]).await;
     let receive_dot = async { while !client.read_frame().await.1.ends_with(b".") {} };
     timeout(LIMIT, receive_dot).await.expect("the output is attached");
@@ -211,10 +220,12 @@ async fn attached_clients_lose_nothing(plane: &Plane) {
     // The `exit` keeps the shell running and the output open. When the output ends, containerd detaches every client.
     let count = format!("wc -c > {}; exit", result.display());
     let once = json!({"stdin": true, "stdinOnce": true});
-    let mut slow = start_attached(plane, "writes", "read -r go; head -c 20000000 /dev/zero", once.clone()).await;
-    let mut leaving = start_attached(plane, "reads", &count, once).await;
+    start_script(plane, "reads", &count, once.clone()).await;
 
+    let mut slow = start_attached(plane, "writes", "read -r go; head -c 20000000 /dev/zero", once).await;
     slow.send(STDIN, b"go\n").await;
+
+    let mut leaving = WebSocketClient::open(plane, "/attach/default/reads/uid-reads/main?input=1&output=1", &[]).await;
     leaving.send(STDIN, &vec![7; 3_000_000]).await;
     leaving.leave().await;
 
