@@ -37,6 +37,8 @@ struct Proxy {
     mode: watch::Sender<Mode>,
     /// How many polls have arrived. A *poll* is the agent's long-polling request for the list of its Pods.
     polls: watch::Sender<u32>,
+    /// Whether the last poll named the entity tag of a list, which shows that the agent has accepted that list.
+    has_list: watch::Sender<bool>,
 }
 
 impl Proxy {
@@ -54,8 +56,11 @@ impl Proxy {
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
         let mut body = vec![0; length.unwrap_or("0").parse()?];
         stream.read_exact(&mut body).await?;
-        let is_poll = head.contains("/revisions?");
-        self.polls.send_modify(|polls| *polls += u32::from(is_poll));
+
+        if head.contains("/revisions?") {
+            self.has_list.send_replace(head.contains("if-none-match: "));
+            self.polls.send_modify(|polls| *polls += 1);
+        }
 
         // A long poll that is still waiting when the mode changes gets the answer of the new mode.
         let mut modes = self.mode.subscribe();
@@ -133,7 +138,12 @@ impl Node {
         let port = TcpListener::bind("127.0.0.1:0").await?;
         let address = port.local_addr()?;
         let mode = watch::Sender::new(Mode::Forward(connect(cluster)?));
-        let proxy = Proxy { tls: Arc::new(tls).into(), mode, polls: watch::Sender::new(0) };
+        let proxy = Proxy {
+            tls: Arc::new(tls).into(),
+            mode,
+            polls: watch::Sender::new(0),
+            has_list: watch::Sender::new(false),
+        };
         tokio::spawn(proxy.clone().serve(port));
 
         std::fs::write(&token_file, create_token(cluster).await?)?;
@@ -161,6 +171,22 @@ impl Node {
         self.proxy.mode.send_replace(mode);
         until("the agent polls again", || async {
             ensure!(*self.proxy.polls.borrow() >= before + polls, "{}", self.agent.last_words());
+            Ok(())
+        })
+        .await?;
+
+        ensure!(is_alive(self.pod), "the Pod was stopped: {}", self.agent.last_words());
+        Ok(())
+    }
+
+    /// Lets the proxy work again, waits until an agent that had no list of Pods has one, and checks that the Pod still
+    /// runs. Counting polls would not do: one that has arrived already may bring the list, and the next one then waits
+    /// for minutes.
+    async fn repair_proxy(&self, cluster: &Cluster) -> Result<()> {
+        ensure!(!*self.proxy.has_list.borrow(), "the agent has accepted a list from a broken proxy");
+        self.proxy.mode.send_replace(Mode::Forward(connect(cluster)?));
+        until("the agent has a list", || async {
+            ensure!(*self.proxy.has_list.borrow(), "{}", self.agent.last_words());
             Ok(())
         })
         .await?;
@@ -204,7 +230,7 @@ async fn no_answer_of_a_proxy_stops_a_pod() -> Result<()> {
     }
     node.agent.wait_for_output("check that proxies pass X-Quilt-Node-Token on").await?;
 
-    node.switch_to(Mode::Forward(connect(&cluster)?), 2).await?;
+    node.repair_proxy(&cluster).await?;
     cluster.admin(1)?.delete("/api/v1/nodes/edge").await?.expect(200)?;
     node.agent.wait_for_exit(LIMIT).await?;
     node.agent.wait_for_output("was removed from its cluster").await?;
