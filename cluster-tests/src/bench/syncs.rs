@@ -12,6 +12,9 @@ use rustix::process::Signal;
 
 const CALLS: [&str; 2] = ["fsync", "fdatasync"];
 
+/// How often perf is started before its error counts. It fails if a thread ends while it attaches to the threads.
+const ATTEMPTS: u32 = 5;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
     /// Tracepoints of the kernel, with perf.
@@ -51,6 +54,11 @@ pub struct Counting {
 impl Counting {
     /// Starts the counter. perf counts from when this returns, and strace shortly afterwards.
     pub fn start(method: Method, pids: &[u32]) -> Result<Self> {
+        let counting = (1..ATTEMPTS).find_map(|_| Self::attach(method, pids).ok());
+        counting.map_or_else(|| Self::attach(method, pids), Ok)
+    }
+
+    fn attach(method: Method, pids: &[u32]) -> Result<Self> {
         let mut command = match method {
             Method::Perf => {
                 let events: Vec<String> = CALLS.iter().map(|call| format!("syscalls:sys_enter_{call}")).collect();
@@ -73,10 +81,11 @@ impl Counting {
 
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().context("the counter cannot be started")?;
-        if method == Method::Perf {
-            // The echo shows that `cat` runs, so perf has attached to all threads.
-            child.stdin.as_mut().context("a pipe")?.write_all(b"\n")?;
-            child.stdout.as_mut().context("a pipe")?.read_exact(&mut [0]).context("perf does not count")?;
+
+        // The echo shows that `cat` runs, so perf has attached to all threads.
+        if method == Method::Perf && wait_for_echo(&mut child).is_err() {
+            let output = child.wait_with_output()?;
+            bail!("perf does not count: {}", String::from_utf8_lossy(&output.stderr).trim());
         }
         Ok(Self { child, method })
     }
@@ -109,4 +118,9 @@ impl Counting {
         }
         calls.iter().map(|calls| calls.trim().parse::<u64>().with_context(|| format!("'{calls}' is no count"))).sum()
     }
+}
+
+fn wait_for_echo(child: &mut Child) -> Result<()> {
+    child.stdin.as_mut().context("a pipe")?.write_all(b"\n")?;
+    Ok(child.stdout.as_mut().context("a pipe")?.read_exact(&mut [0])?)
 }

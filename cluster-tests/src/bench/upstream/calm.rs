@@ -99,10 +99,13 @@ async fn wait_for_events(side: &Side) -> Result<()> {
 
 pub(super) async fn measure(side: &mut Side, operation: Operation) -> Result<Vec<Figure>> {
     let mut calm = side.calm.take().context("the calm cluster is not prepared")?;
-    let figures = calm.measure(side, operation).await?;
-    ensure!(side.plane.wait_for_leader().await? == calm.leader, "the leader has changed");
-
+    let figures = calm.measure(side, operation).await;
+    let leader = calm.leader;
+    // Keep the cluster after a failure too. Its objects exist, so the next row could not prepare it again.
     side.calm = Some(calm);
+
+    let figures = figures?;
+    ensure!(side.plane.wait_for_leader().await? == leader, "the leader has changed");
     Ok(figures)
 }
 
