@@ -12,7 +12,7 @@ use rustix::process::Signal;
 
 const CALLS: [&str; 2] = ["fsync", "fdatasync"];
 
-/// How often perf is started before its error counts. It fails if a thread ends while it attaches to the threads.
+/// How many times perf is started before its error counts. It fails if a thread ends while it attaches to the threads.
 const ATTEMPTS: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use crate::apply::state_machine::Raft;
 use crate::base::settings::LEASE_MAX;
 use crate::base::types::{Metrics, TypeConfig};
 use crate::disk::Disk;
-use crate::election::role::Role;
+use crate::election::role::{Role, is_only_voter};
 use crate::transport::Peers;
 
 /// No replica has this id.
@@ -44,8 +44,7 @@ enum ElectionRole {
 }
 
 fn election_role(metrics: &Metrics) -> ElectionRole {
-    let mut voters = metrics.membership_config.voter_ids();
-    let is_alone = voters.next() == Some(metrics.id) && voters.next().is_none();
+    let is_alone = is_only_voter(&metrics.membership_config, metrics.id);
     match metrics.state {
         ServerState::Leader | ServerState::Learner | ServerState::Shutdown => ElectionRole::None,
         ServerState::Candidate if is_alone => ElectionRole::None,

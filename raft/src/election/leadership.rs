@@ -20,7 +20,7 @@ use crate::base::host::watch;
 use crate::base::leader_id::LeaderId;
 use crate::base::types::{Metrics, TypeConfig};
 use crate::election::promised_until;
-use crate::election::role::Role;
+use crate::election::role::{Role, is_only_voter};
 use crate::state::applied::Applied;
 use crate::transport::Peers;
 
@@ -63,9 +63,7 @@ fn evaluate(
     }
 
     let leader = Leadership::Leader(LeaderId { term: metrics.current_term, replica: ReplicaId(metrics.id) });
-    let mut voters = metrics.membership_config.voter_ids();
-    if voters.next() == Some(metrics.id) && voters.next().is_none() {
-        // The only voter is its own quorum.
+    if is_only_voter(&metrics.membership_config, metrics.id) {
         return (leader, None);
     }
 

@@ -6,10 +6,15 @@ use openraft::type_config::TypeConfigExt;
 
 use crate::apply::state_machine::Raft;
 use crate::base::host::watch;
-use crate::base::types::TypeConfig;
+use crate::base::types::{StoredMembership, TypeConfig};
 
 /// A replica's vote, state, leader and membership. The channel closes when openraft stops.
 pub(crate) type Role = watch::Receiver<RaftServerMetrics<TypeConfig>>;
+
+/// Whether the replica `id` is the only voter, and so its own quorum.
+pub(crate) fn is_only_voter(membership: &StoredMembership, id: u64) -> bool {
+    membership.voter_ids().eq([id])
+}
 
 /// Starts a task that publishes the [`Role`]. openraft's own channel also changes with every message from the leader,
 /// which would wake all readers of the channel and keep the election timer from firing.

@@ -1,5 +1,5 @@
-//! Tests for bugs that were fixed in openraft and must stay fixed. A number such as #1802 names an issue or a pull
-//! request of openraft.
+//! Tests for bugs that were fixed in openraft and must stay fixed, or that this crate works around. A number such as
+//! #1802 names an issue or a pull request of openraft.
 //!
 //! Each test brings our replicas, with our settings, log and state machine, into the situation in which the bug showed.
 //! This crate's deterministic simulation finds only one of the bugs (#1802): the others are too rare for it.
@@ -326,6 +326,29 @@ async fn reads_do_not_block_a_leadership_transfer() {
     for replica in [&old, other] {
         replica.shutdown().await;
     }
+}
+
+/// openraft does not answer a read that still waits for a voter when the removal of that voter leaves the leader as the
+/// only one. `request::destination` works around that. Otherwise all reads would wait until openraft's lease has ended.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_does_not_wait_for_a_removed_voter() {
+    let mut replicas = trio().await;
+    let last = replicas.remove(leader(&replicas).await);
+    last.admin().remove(replicas[0].id()).await.expect("removed");
+    for replica in &replicas {
+        replica.shutdown().await;
+    }
+
+    let unconfirmed = last.read(Consistency::Linearizable, Duration::from_millis(50)).await;
+    assert!(unconfirmed.is_err(), "one of two voters is no quorum");
+
+    // Ask openraft directly: `admin().remove` needs this replica's own lease, which may have ended by now.
+    let removal = ChangeMembers::RemoveVoters([replicas[1].id().0].into());
+    last.raft().change_membership(removal, false).await.expect("removed");
+
+    // openraft's lease is longer than this deadline.
+    last.read(Consistency::Linearizable, settings::LEASE_MAX).await.expect("the only voter is its own quorum");
+    last.shutdown().await;
 }
 
 /// The state machine, log and network of a replica, in memory and without peers.

@@ -13,7 +13,7 @@ use crate::base::host::watch;
 use crate::base::types::{StoredMembership, TypeConfig};
 use crate::disk::snapshot::SnapshotHome;
 use crate::election::leadership::Leadership;
-use crate::election::role::Role;
+use crate::election::role::{Role, is_only_voter};
 use crate::transport::Peers;
 
 /// The leader to send requests to.
@@ -23,6 +23,9 @@ pub(crate) struct Destination {
     pub(crate) generation: u64,
     /// The leader, once it accepts requests; `None` while there is none.
     pub(crate) leader: Option<u64>,
+    /// Whether this replica is the only voter. A read that began while there were other voters must ask openraft again,
+    /// because openraft goes on waiting for an answer of the removed voter.
+    is_only_voter: bool,
 }
 
 /// Awaits `work`, or drops it and returns `None` once the destination differs from the one that was last seen.
@@ -61,7 +64,7 @@ pub(crate) async fn track(
     let mut members = None;
     loop {
         let held = leadership.borrow_and_update().held();
-        let seen = {
+        let (seen, is_alone) = {
             let metrics = role.borrow_and_update();
             if members.as_ref() != Some(&metrics.membership_config) {
                 apply_membership(&metrics.membership_config, &peers, &snapshots);
@@ -71,16 +74,15 @@ pub(crate) async fn track(
             // This replica counts as the leader only once it has applied all earlier entries and has announced that it
             // leads.
             let leader = metrics.current_leader.filter(|leader| *leader != id || held.is_some());
-            (metrics.vote.leader_id.term, leader)
+            ((metrics.vote.leader_id.term, leader), is_only_voter(&metrics.membership_config, id))
         };
 
-        if seen != last {
-            last = seen;
-            destination.send_modify(|to| {
-                to.generation += 1;
-                to.leader = seen.1;
-            });
-        }
+        let has_new_leadership = std::mem::replace(&mut last, seen) != seen;
+        destination.send_if_modified(|to| {
+            let generation = to.generation + u64::from(has_new_leadership);
+            let now = Destination { generation, leader: seen.1, is_only_voter: is_alone };
+            std::mem::replace(to, now) != now
+        });
 
         let metrics = std::pin::pin!(role.changed());
         let leadership = std::pin::pin!(leadership.changed());
