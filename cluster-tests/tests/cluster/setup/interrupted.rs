@@ -10,6 +10,7 @@ use super::run;
 /// - `is_whole N` and `is_gone N` check that the control plane has all parts of the host, or none.
 /// - `kill_at LINE N COMMAND` runs a command on the host, and kills it once it has printed a line for which the function
 ///   `LINE` succeeds. Setup prints a line before or after each step. `$was_killed` says whether it came to that.
+///   The command may print further lines, or end, before the signal arrives. `LINE` gets those lines too.
 const FIRST_HOST: &str = r#"ssh -n root@10.0.0.1 sh dist/install.sh host --node-name host-1
     ssh -n root@10.0.0.1 quiltd setup token login | quiltd login --join-file - --name admin
     join() { echo "quiltd setup host --node-name host-$1 --join-file token"; }
@@ -36,7 +37,7 @@ const FIRST_HOST: &str = r#"ssh -n root@10.0.0.1 sh dist/install.sh host --node-
         ssh -n "root@10.0.0.$2" "exec $3" &> lines & local pid=$! line code=0
         while read -r line; do
             echo "$line"
-            if $1 "$line"; then kill -9 $pid || :; break; fi
+            if $1 "$line"; then kill -9 $pid || :; fi
         done < lines
         wait $pid || code=$?
         was_killed=false; [ $code = 0 ] || { [ $code = 137 ]; was_killed=true; }
@@ -59,7 +60,7 @@ async fn a_killed_join_or_leave_stops_nobody_and_is_finished_by_repeating_it() -
         give_token 2; repeat 2 "$(join 2)"
         grep 'to get its vote' seen; is_whole 2
         repeat 2 'quiltd setup host --remove --yes'
-        grep 'revoked key' seen; is_gone 2"#;
+        grep 'removed replica' seen; is_gone 2"#;
     run(&[FIRST_HOST, script]).await
 }
 
