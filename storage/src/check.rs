@@ -13,7 +13,8 @@ use crate::damage::{self, DamageMarker};
 use crate::db::{self, Memory};
 use crate::home::{self, Home, HomeError};
 use crate::log::{
-    Loss, Tail, check_entries, damage_in_manifest, damage_marker, damaged_at, inspect, is_salvageable, loss_of,
+    LogOutline, Loss, Tail, check_entries, damage_in_manifest, damage_marker, damaged_at, inspect, is_salvageable,
+    read_outline,
 };
 use crate::snapshot::{self, io_error, machine_state};
 use crate::state::{RocksStore, cf};
@@ -56,9 +57,19 @@ pub fn check(dir: &Path) -> Result<Report, HomeError> {
     }
 
     let log_dir = dir.join("log");
-    check_log(&log_dir, &mut report)?;
+    let log = check_log(&log_dir, &mut report)?;
     let mut log_is_damaged = !report.problems.is_empty();
     check_state(&current_state(dir), &mut report)?;
+
+    match log.and_then(|log| log.loss.filter(|_| !log.is_completed_by(report.applied_index))) {
+        Some(Loss::Upto(index)) => {
+            report.problems.push(format!("log: entries up to {index} are lost and not yet recovered"));
+        }
+        Some(Loss::Unknown) => {
+            report.problems.push("log: an unknown number of entries is lost and not yet recovered".to_owned());
+        }
+        None => {}
+    }
 
     if let Some(why) = damage_marker(&log_dir) {
         report.problems.push(format!("log: marked as damaged by the replica: {why}"));
@@ -82,8 +93,8 @@ pub fn check(dir: &Path) -> Result<Report, HomeError> {
 }
 
 /// Reads the write-ahead log, the entries and RocksDB's manifest of the Raft log, and adds their problems to
-/// `report`.
-fn check_log(log_dir: &Path, report: &mut Report) -> Result<(), HomeError> {
+/// `report`. Returns the log's outline, if it can be read.
+fn check_log(log_dir: &Path, report: &mut Report) -> Result<Option<LogOutline>, HomeError> {
     match inspect(log_dir) {
         Ok(Tail::Whole) => {}
         Ok(Tail::Torn(cut)) => {
@@ -95,21 +106,14 @@ fn check_log(log_dir: &Path, report: &mut Report) -> Result<(), HomeError> {
         Err(error) => report.problems.push(format!("log: {error}")),
     }
 
+    let mut outline = None;
     match db::open_log_read_only(log_dir) {
         Ok(db) => {
             match check_entries(&db) {
                 Ok(entries) => report.log_entries = entries,
                 Err(error) => report.problems.push(format!("log: {error}")),
             }
-            match loss_of(&db) {
-                Ok(Some(Loss::Upto(index))) => {
-                    report.problems.push(format!("log: entries up to {index} are lost and not yet recovered"));
-                }
-                Ok(Some(Loss::Unknown)) => {
-                    report.problems.push("log: an unknown number of entries is lost and not yet recovered".to_owned());
-                }
-                Ok(None) | Err(_) => {}
-            }
+            outline = read_outline(&db).ok();
         }
         Err(error) => report.problems.push(format!("log: {error}")),
     }
@@ -117,7 +121,7 @@ fn check_log(log_dir: &Path, report: &mut Report) -> Result<(), HomeError> {
     if let Some(damage) = damage_in_manifest(log_dir).map_err(io_error(log_dir))? {
         report.problems.push(format!("log: {damage}"));
     }
-    Ok(())
+    Ok(outline)
 }
 
 /// Reads RocksDB's manifest and all rows of a state, verifies its hash, and adds the problems to `report`.

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use prost::Message;
 use quilt_proto::FeatureLevel;
 use quilt_proto::state::MachineState;
-use quilt_state::{Family, Store, StoreError};
+use quilt_state::{Family, Store, StoreError, persisted_position};
 use rocksdb::{Cache, ErrorKind};
 
 use crate::damage::{self, DamageMarker};
@@ -149,16 +149,16 @@ impl Home {
         log.hold(Arc::clone(&lock));
         let log = Arc::new(log);
 
-        let log_is_complete = log.loss().is_none();
-        let log_is_empty = log_is_complete && log.vote().is_none() && log.bounds().last.is_none();
+        let log_is_empty = log.outline().is_empty();
         let presence = if log_is_empty { Presence::Create } else { Presence::Required };
         let cache = db::block_cache(&memory);
         let opener = StateOpener { dir, memory, cache, presence };
         let (state, missing) = match opener.open_current()? {
             OpenedState::Intact(state) => {
+                record_purge(&log, &state)?;
                 // A log that has lost entries cannot be compared with the state until a state that covers these entries
                 // has been restored.
-                if log_is_complete {
+                if log.loss().is_none() {
                     check_consistency(dir, &*log, &state)?;
                 }
                 (state, None)
@@ -441,6 +441,15 @@ pub(crate) fn next_state(home: &Path) -> io::Result<(String, PathBuf)> {
 pub(crate) fn point_to_state(home: &Path, name: &str) -> io::Result<()> {
     files::sync_dir(&states(home))?;
     files::replace(&pointer(home), format!("{name}\n").as_bytes())
+}
+
+/// Stores the position of a purge that a power cut has kept from the disk. The log then continues after the state.
+fn record_purge(log: &RocksLog, state: &RocksStore) -> Result<(), HomeError> {
+    let applied = persisted_position(state).map_err(|error| StoreError(error.to_string()))?;
+    let Some(applied) = applied.filter(|applied| log.outline().is_completed_by(applied.index)) else { return Ok(()) };
+
+    tracing::info!(upto = applied.index, "finishing an interrupted purge of the log");
+    Ok(log::write_durably(|done| log.resolve_loss(applied, done))?)
 }
 
 /// Checks that log and state belong together. If the log and its vote are missing, or if the log starts after the last

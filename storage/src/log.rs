@@ -19,14 +19,14 @@ mod writer;
 
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 
 pub use memory::MemoryLog;
 pub use quilt_state::Position as LogPosition;
 pub use rocks::RocksLog;
-pub(crate) use rocks::{check_entries, damage_marker, loss_of};
+pub(crate) use rocks::{check_entries, damage_marker, read_outline};
 pub(crate) use salvage::{finish, is_salvageable, salvage, was_reverted};
 pub(crate) use torn::{Tail, damage_in_manifest, damaged_at, inspect};
 
@@ -76,6 +76,36 @@ pub enum Loss {
     Unknown,
 }
 
+/// What a start has to know of a log to compare it with the state.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LogOutline {
+    pub(crate) bounds: Bounds,
+    pub(crate) has_vote: bool,
+    pub(crate) loss: Option<Loss>,
+    /// Whether the `loss` is no damage, but a purge whose position was not stored. Releases up to 0.5.0 deleted the
+    /// tables of purged entries before that position was durable.
+    pub(crate) has_unrecorded_purge: bool,
+}
+
+impl LogOutline {
+    /// Whether the replica has never voted and never had an entry.
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.loss.is_none() && !self.has_vote && self.bounds.last.is_none()
+    }
+
+    /// Whether all that the log lacks is the position of a purge, which a state at entry `applied` can supply.
+    pub(crate) fn is_completed_by(&self, applied: u64) -> bool {
+        self.has_unrecorded_purge && self.bounds.purged.is_some_and(|purged| purged.index <= applied)
+    }
+}
+
+/// Starts a write to the log, and blocks until it is durable.
+pub(crate) fn write_durably(write: impl FnOnce(Completion)) -> Result<(), LogError> {
+    let (done, durable) = mpsc::channel();
+    write(Box::new(move |result| drop(done.send(result))));
+    durable.recv().map_err(|_| LogError::Stopped("its writer ended".into()))?
+}
+
 /// Called once, when a write is durable or has failed. Runs on the thread of the writer, so it must not block.
 pub type Completion = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
@@ -119,8 +149,7 @@ pub trait LogEngine: Send + Sync + 'static {
     fn truncate_after(&self, index: Option<u64>, done: Completion);
 
     /// Removes all entries up to and including `upto`. If `upto` is after the last entry, the log becomes empty and
-    /// continues after `upto`. `done` may be called before the purge is durable, since losing it in a crash does no
-    /// harm.
+    /// continues after `upto`. `done` is called once that is durable.
     fn purge(&self, upto: LogPosition, done: Completion);
 
     /// Saves which entry is known to be committed. This is a hint for recovery; the next synced write makes it durable.

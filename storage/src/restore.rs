@@ -5,7 +5,6 @@
 //! the first state of the new epoch. The caller provides the Raft membership and vote.
 
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
 
 use bytes::Bytes;
 use quilt_state::{EpochOptions, EpochSummary, Store, invariant, new_epoch};
@@ -16,7 +15,7 @@ use crate::db::{self, Memory, Presence};
 use crate::files;
 use crate::format::{self, Identity, IdentityFile};
 use crate::home::{self, Home, HomeError};
-use crate::log::{LogEngine, LogError, RocksLog};
+use crate::log::{LogEngine, RocksLog, write_durably};
 use crate::snapshot::{Manifest, SnapshotError, io_error, machine_state};
 use crate::state::{RocksStore, failed};
 
@@ -163,16 +162,8 @@ fn create_log(dir: &Path, options: &RestoreOptions<'_>) -> Result<(), HomeError>
     files::create_dir(dir).map_err(io_error(dir))?;
     let log = RocksLog::open(dir, &Memory::default())?;
 
-    let (done, durable) = mpsc::channel();
-    let purged = done.clone();
-    // Sending fails only if this function has returned with an error already.
-    log.purge(options.state.position, Box::new(move |result| drop(purged.send(result))));
-    log.save_vote(options.vote.clone(), Box::new(move |result| drop(done.send(result))));
-
-    for _ in 0..2 {
-        durable.recv().map_err(|_| LogError::Stopped("its writer ended".into()))??;
-    }
-    Ok(())
+    write_durably(|done| log.purge(options.state.position, done))?;
+    Ok(write_durably(|done| log.save_vote(options.vote.clone(), done))?)
 }
 
 /// Moves existing data to [`previous_data_dir`].

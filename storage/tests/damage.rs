@@ -37,10 +37,11 @@ fn create(dir: &Path) {
     let home = open(dir).unwrap();
     let mut machine = Machine::open(Arc::new(home.state.clone())).unwrap();
     wait(|done| home.log.save_vote("vote".into(), done));
+    let record = |n| LogRecord { index: n, term: 1, leader: 1, payload: format!("entry {n} ").repeat(5).into() };
+    wait(|done| home.log.append(vec![record(0)], done));
 
     for n in 1..=200_u64 {
-        let record = LogRecord { index: n, term: 1, leader: 1, payload: format!("entry {n} ").repeat(5).into() };
-        wait(|done| home.log.append(vec![record], done));
+        wait(|done| home.log.append(vec![record(n)], done));
         let entry = Entry { at_ms: n, wall_ms: n, commands: vec![Command::from(txn(n))] };
         let position = Position { index: n, term: 1, leader: 1 };
         machine.apply(&[Input { position, payload: Payload::Entry(entry) }]).unwrap();
@@ -158,7 +159,7 @@ fn a_flipped_byte_of_the_state_is_never_served() {
 /// again.
 fn read_log(dir: &Path, home: Home, place: &str) -> Home {
     let bounds = home.log.bounds();
-    let first = bounds.purged.map_or(1, |p| p.index + 1);
+    let first = bounds.purged.map_or(0, |p| p.index + 1);
     let end = bounds.last.map_or(0, |last| last.index + 1);
     match home.log.read(first..end.max(first)) {
         Ok(records) => {
@@ -277,7 +278,8 @@ fn entries_after_the_damage_are_kept() {
 
     for part in 0..4_u64 {
         let home = open(original.path()).unwrap();
-        let records = (part * 500 + 1..=part * 500 + 500).map(|index| LogRecord {
+        let next = home.log.bounds().last.map_or(0, |last| last.index + 1);
+        let records = (next..=part * 500 + 500).map(|index| LogRecord {
             index,
             term: 1 + part,
             leader: 1,

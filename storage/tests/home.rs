@@ -15,7 +15,7 @@ use quilt_proto::Revision;
 use quilt_proto::state::MachineState;
 use quilt_state::{Batch, Family, Step, Store};
 use quilt_storage::{
-    FORMAT, Home, HomeError, Identity, LogEngine, LogPosition, LogRecord, Manifest, Snapshot, SnapshotError,
+    FORMAT, Home, HomeError, Identity, LogEngine, LogPosition, LogRecord, Loss, Manifest, Snapshot, SnapshotError,
     SnapshotReceiver, check,
 };
 
@@ -54,9 +54,11 @@ fn apply(home: &Home, index: u64, rows: std::ops::Range<u64>) {
     home.state.write(&batch).unwrap();
 }
 
-fn log(home: &Home, index: u64) {
-    let record = LogRecord { index, term: 1, leader: 1, payload: "entry".into() };
-    wait(|done| home.log.append(vec![record], done));
+/// Appends entries up to `last`. As in Raft, a log begins with entry 0.
+fn log(home: &Home, last: u64) {
+    let next = home.log.bounds().last.map_or(0, |last| last.index + 1);
+    let records = (next..=last).map(|index| LogRecord { index, term: 1, leader: 1, payload: "entry".into() });
+    wait(|done| home.log.append(records.collect(), done));
 }
 
 fn applied(home: &Home) -> u64 {
@@ -267,6 +269,54 @@ fn a_gap_between_state_and_log_is_refused() {
 
     let refused = Home::open(dir.path(), identity(1)).unwrap_err().to_string();
     assert!(refused.contains("its log starts at entry 10"), "{refused}");
+}
+
+/// Deletes the entries before `first` from a closed log, and leaves its purged position as it is. A power cut after a
+/// purge left the logs of release 0.5.0 like this.
+fn delete_entries(dir: &Path, first: u64) {
+    let log = rocksdb::DB::open_cf(&rocksdb::Options::default(), dir.join("log"), ["marks"]).unwrap();
+    for index in 0..first {
+        log.delete(index.to_be_bytes()).unwrap();
+    }
+}
+
+/// A start finishes a purge whose position was lost, be it the first or a later one, and reports no damage.
+#[test]
+fn an_interrupted_purge_is_finished() {
+    for (earlier_purge, first_left) in [(None, 1), (None, 83), (None, 91), (Some(64), 83)] {
+        let dir = tempfile::tempdir().unwrap();
+        let home = open(dir.path());
+        log(&home, 100);
+        apply(&home, 90, 0..3);
+        if let Some(index) = earlier_purge {
+            wait(|done| home.log.purge(LogPosition { index, term: 1, leader: 1 }, done));
+        }
+        drop(home);
+        delete_entries(dir.path(), first_left);
+
+        for _ in 0..2 {
+            assert_eq!(check(dir.path()).unwrap().problems, [""; 0]);
+            let home = open(dir.path());
+            assert_eq!(home.log.loss(), None);
+            assert_eq!(home.log.bounds().purged.map(|purged| (purged.index, purged.term)), Some((90, 1)));
+            assert_eq!(home.log.read(91..101).unwrap().len(), 10);
+            assert!(!dir.path().join("damaged-log").exists());
+        }
+    }
+}
+
+/// Entries that neither the log nor the state has are lost, and have to come from a peer.
+#[test]
+fn missing_entries_after_the_state_are_a_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let home = open(dir.path());
+    log(&home, 100);
+    apply(&home, 90, 0..3);
+    drop(home);
+    delete_entries(dir.path(), 92);
+
+    assert_eq!(check(dir.path()).unwrap().problems, ["log: entries up to 91 are lost and not yet recovered"]);
+    assert_eq!(open(dir.path()).log.loss(), Some(Loss::Upto(91)));
 }
 
 /// Without its log a replica has lost its vote and could vote twice in a term, so it refuses to start.
@@ -554,7 +604,7 @@ fn the_offline_check_detects_damage() {
 
     let report = check(dir.path()).unwrap();
     assert_eq!(report.problems, [""; 0]);
-    assert_eq!(report.log_entries, 1);
+    assert_eq!(report.log_entries, 2);
     assert_eq!(report.applied_index, 1);
     assert_eq!(report.state_rows, 101);
 

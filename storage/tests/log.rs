@@ -303,6 +303,19 @@ fn damage_in_the_middle_is_an_error() {
     assert_eq!(std::fs::read(&path).unwrap(), content, "nothing was removed");
 }
 
+/// The tables of purged entries are deleted for good, so the purged position has to be synced before.
+#[test]
+fn a_purge_is_synced() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = open(dir.path());
+    append(&log, records(0..5, 1)).unwrap();
+    let before = log.syncs();
+
+    purge(&log, position(3, 1)).unwrap();
+
+    assert_eq!(log.syncs(), before + 1);
+}
+
 /// Completions of entries and votes run in the order of the calls, and queued calls share a sync.
 #[test]
 fn writes_are_ordered_and_grouped() {

@@ -24,7 +24,7 @@ use super::torn::{Tail, damage_in_manifest, damaged_at, inspect};
 use super::view::LogView;
 use super::vote::{self, VoteFile};
 use super::writer::{Change, Sync, Write, WriteError, Writer, take_group};
-use super::{Bounds, Completion, LogEngine, LogError, LogPosition, LogRecord, Loss};
+use super::{Bounds, Completion, LogEngine, LogError, LogOutline, LogPosition, LogRecord, Loss};
 use crate::damage::is_damage;
 use crate::db::{MARKS, Memory, marks};
 use crate::files;
@@ -107,6 +107,10 @@ impl RocksLog {
     /// Otherwise another process could open the directory and miss entries that this log still acknowledges.
     pub(crate) fn hold(&self, lock: Arc<File>) {
         self.inner.lock.get_or_init(|| lock);
+    }
+
+    pub(crate) fn outline(&self) -> LogOutline {
+        self.inner.shared.lock().view.outline()
     }
 
     /// Reads RocksDB's statistics. May block for as long as the disk hangs.
@@ -239,21 +243,23 @@ fn load(db: &DB) -> Result<LogView, LogError> {
     // Purged entries may still be stored, but are not part of the log.
     let last = last.filter(|placed| placed.record.index >= start);
 
-    if let (Some((upto, _)), Some(first)) = (purged, &first)
-        && first.record.index != upto.index + 1
-    {
-        return Err(LogError::Hole { expected: upto.index + 1, found: first.record.index });
-    }
+    let loss = row(LOST)?.map(|bytes| decode_loss(&bytes)).transpose()?;
+    let mut view = match &first {
+        Some(first) if first.record.index > start && loss.is_some() => {
+            return Err(LogError::Hole { expected: start, found: first.record.index });
+        }
+        // RocksDB notices a table that has vanished. So these entries were deleted on purpose, by a purge.
+        Some(first) if first.record.index > start => LogView::after_unrecorded_purge(first, last.as_ref()),
+        _ => LogView::opened(purged, last.as_ref(), loss),
+    };
 
-    let mut view = LogView::opened(purged, first.map(|placed| placed.record.index), last.as_ref());
     view.vote = row(VOTE)?.map(Bytes::from);
     view.committed = row(COMMITTED)?.map(Bytes::from);
-    view.loss = row(LOST)?.map(|bytes| decode_loss(&bytes)).transpose()?;
     Ok(view)
 }
 
-pub(crate) fn loss_of(db: &DB) -> Result<Option<Loss>, LogError> {
-    Ok(load(db)?.loss)
+pub(crate) fn read_outline(db: &DB) -> Result<LogOutline, LogError> {
+    Ok(load(db)?.outline())
 }
 
 fn read_marker(dir: &Path) -> std::io::Result<Option<String>> {

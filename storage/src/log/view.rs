@@ -14,7 +14,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::record::PlacedRecord;
-use super::{Bounds, LogError, LogPosition, LogRecord, Loss};
+use super::{Bounds, LogError, LogOutline, LogPosition, LogRecord, Loss};
 
 /// An entry in memory, and the sequence number of the queued write that takes it to the database.
 #[derive(Debug)]
@@ -29,6 +29,8 @@ pub(super) struct LogView {
     pub(super) vote: Option<Bytes>,
     pub(super) committed: Option<Bytes>,
     pub(super) loss: Option<Loss>,
+    /// See [`LogOutline::has_unrecorded_purge`].
+    has_unrecorded_purge: bool,
     /// Index of the first entry, or of the next one if the log is empty.
     first: u64,
     /// Offset at which the first entry begins.
@@ -58,17 +60,38 @@ enum Location<'a> {
 
 impl LogView {
     /// The view of a log that was just opened, with all entries in the database.
-    pub(super) fn opened(purged: Option<(LogPosition, u64)>, first: Option<u64>, last: Option<&PlacedRecord>) -> Self {
+    pub(super) fn opened(purged: Option<(LogPosition, u64)>, last: Option<&PlacedRecord>, loss: Option<Loss>) -> Self {
         let start = purged.map_or(0, |(_, offset)| offset);
         Self {
             bounds: Bounds {
                 purged: purged.map(|(position, _)| position),
                 last: last.map(|placed| placed.record.position()).or_else(|| purged.map(|(position, _)| position)),
             },
-            first: first.unwrap_or_else(|| purged.map_or(0, |(position, _)| position.index + 1)),
+            loss,
+            first: purged.map_or(0, |(position, _)| position.index + 1),
             start_offset: start,
             end_offset: last.map_or(start, |placed| placed.end_offset),
             ..Self::default()
+        }
+    }
+
+    /// The view of a log whose entries before `first` are gone, although no stored purge says so. They count as lost
+    /// until a state is found that covers them.
+    pub(super) fn after_unrecorded_purge(first: &PlacedRecord, last: Option<&PlacedRecord>) -> Self {
+        let index = first.record.index - 1;
+        let offset = first.end_offset.saturating_sub(first.record.size());
+
+        // Only that state can tell the term of the entry that the log follows.
+        let purged = (LogPosition { index, term: 0, leader: 0 }, offset);
+        Self { has_unrecorded_purge: true, ..Self::opened(Some(purged), last, Some(Loss::Upto(index))) }
+    }
+
+    pub(super) const fn outline(&self) -> LogOutline {
+        LogOutline {
+            bounds: self.bounds,
+            has_vote: self.vote.is_some(),
+            loss: self.loss,
+            has_unrecorded_purge: self.has_unrecorded_purge,
         }
     }
 
@@ -276,6 +299,7 @@ impl LogView {
         }
         self.end_offset = self.end_offset.max(offset);
         self.loss = None;
+        self.has_unrecorded_purge = false;
     }
 
     /// Evicts the oldest entries in memory beyond `max_bytes`, if their writes (up to `written`) have reached the

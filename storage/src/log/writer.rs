@@ -50,10 +50,9 @@ impl Change {
         }
     }
 
-    /// Whether the change must survive a crash. Losing a purge, or the stored position of the last committed entry,
-    /// does no harm.
+    /// Whether the change must survive a crash. The position of the last committed entry is only a hint.
     fn must_sync(&self) -> bool {
-        matches!(self, Self::Append(_) | Self::Vote(_) | Self::TruncateFrom(_) | Self::ResolveLoss { .. })
+        !matches!(self, Self::Committed(_) | Self::Nothing)
     }
 }
 
