@@ -73,6 +73,16 @@ impl LogStore {
         })
     }
 
+    /// Starts a write to the log, and waits until it is durable.
+    async fn write_durably(&self, write: impl FnOnce(quilt_storage::Completion)) -> Result<(), io::Error> {
+        let (done, durable) = oneshot::channel();
+        // The receiver is dropped only when the replica has stopped.
+        write(self.measure_write(move |result| drop(done.send(result))));
+
+        let result = durable.await.map_err(|_| io::Error::other("the log dropped a write"))?;
+        result.map_err(|error| to_io_error(&error))
+    }
+
     /// First and one-past-last index of `range`; open ends are limited to the entries held.
     fn range<R: RangeBounds<u64>>(&self, range: &R) -> Range<u64> {
         let bounds = self.engine.bounds();
@@ -190,23 +200,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let (done, durable) = oneshot::channel();
-        let done = self.measure_write(move |result| {
-            // The receiver is dropped only when the replica has stopped.
-            let _ = done.send(result);
-        });
-
         self.disk.begin_vote();
-        self.engine.save_vote(codec::encode_vote(vote), done);
-
-        match durable.await {
-            Ok(Ok(())) => {
-                self.disk.note_vote(Some(*vote));
-                Ok(())
-            }
-            Ok(Err(error)) => Err(to_io_error(&error)),
-            Err(_) => Err(io::Error::other("the log dropped a vote")),
-        }
+        self.write_durably(|done| self.engine.save_vote(codec::encode_vote(vote), done)).await?;
+        self.disk.note_vote(Some(*vote));
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
@@ -241,8 +238,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        self.engine.truncate_after(last.map(|id| id.index), self.measure_write(log_failure("truncate")));
-        Ok(())
+        // openraft goes on to apply other entries at these indexes, and the state may become durable at any time.
+        self.write_durably(|done| self.engine.truncate_after(last.map(|id| id.index), done)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
@@ -255,10 +252,27 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 #[cfg(test)]
 mod tests {
     use openraft::entry::RaftEntry as _;
-    use quilt_storage::LogRecord;
+    use quilt_storage::{LogRecord, Memory, RocksLog};
 
     use super::*;
     use crate::disk::parts::Parts;
+
+    /// The state must not get the entries that replace a truncated tail while a crash could bring that tail back.
+    #[tokio::test]
+    async fn a_truncation_returns_only_once_it_is_durable() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let log = Arc::new(RocksLog::open(dir.path(), &Memory::default()).expect("opens"));
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let hold_the_writer = Box::new(move |_| while released.recv().is_ok() {});
+        log.append(vec![codec::to_record(&Entry::new_blank(log_id(1, 0)))], hold_the_writer);
+
+        let mut store = LogStore::new(log, Arc::default());
+        let mut truncated = std::pin::pin!(store.truncate_after(None));
+        assert!(futures::poll!(&mut truncated).is_pending());
+
+        drop(release);
+        truncated.await.expect("durable");
+    }
 
     /// A read that does not continue the previous one, as when a leader probes a follower's log, returns few entries. A
     /// read that continues returns many.

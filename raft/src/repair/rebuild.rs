@@ -83,7 +83,10 @@ pub(crate) async fn repair(
 
     if missing.is_none() {
         let needs_no_peer = match loss {
-            None => true,
+            None => {
+                truncate_what_was_replaced(log, store).await?;
+                true
+            }
             Some(Loss::Unknown) => false,
             Some(Loss::Upto(index)) => resume_from_own_state(index, log, store).await?,
         };
@@ -133,6 +136,14 @@ pub(crate) async fn repair(
         TypeConfig::sleep(PAUSE).await;
     }
     Ok(repaired)
+}
+
+/// Removes uncommitted entries in whose place the state has applied others. Releases up to 0.5.0 applied these before
+/// the truncation was durable.
+async fn truncate_what_was_replaced(log: &Arc<dyn LogEngine>, store: &Arc<dyn Store>) -> Result<(), OpenError> {
+    let position = persisted_position(&**store).map_err(|error| OpenError::Storage(error.to_string()))?;
+    let Some(position) = position else { return Ok(()) };
+    truncate_conflict(log, position).await.map_err(|error| OpenError::Storage(error.to_string()))
 }
 
 /// Resumes the log after this replica's own state, if that state covers the entries up to `lost`. Returns whether the
@@ -244,25 +255,42 @@ async fn resume_log_at(log: &Arc<dyn LogEngine>, position: Position) -> Result<(
     write_durably(|done| log.resolve_loss(position, done)).await
 }
 
-/// Truncates the log where it conflicts with the state. The entry at `position` is committed, so a different entry at
-/// that index never was committed, and neither were the entries after it from an older leader.
+/// Truncates the log where it conflicts with the state.
 async fn truncate_conflict(log: &Arc<dyn LogEngine>, position: Position) -> Result<(), SnapshotFailed> {
+    let Some(index) = find_conflict(&**log, position)? else { return Ok(()) };
+
+    tracing::warn!(index, "the log ends with entries that were never committed: truncating them");
+    write_durably(|done| log.truncate_after(index.checked_sub(1), done)).await
+}
+
+/// Returns the first entry that was never committed, as far as the committed entry at `position` proves it: another
+/// entry at that index, one of a later term before it, or one of an earlier term after it.
+fn find_conflict(log: &dyn LogEngine, position: Position) -> Result<Option<u64>, SnapshotFailed> {
     let bounds = log.bounds();
-    let Some(last) = bounds.last else { return Ok(()) };
     let first = bounds.purged.map_or(0, |purged| purged.index + 1);
-    let checked = if position.index >= first { position.index } else { position.index + 1 };
-    if checked < first || checked > last.index {
-        return Ok(());
+    let end = bounds.last.map_or(0, |last| last.index + 1);
+    let read_term = |index: u64| {
+        let records = log.read(index..index + 1).map_err(failed)?;
+        records.first().map(|record| record.term).ok_or_else(|| failed("the log has returned no entry"))
+    };
+
+    let mut conflict = None;
+    if (first..end).contains(&position.index) {
+        if read_term(position.index)? == position.term {
+            return Ok(None);
+        }
+        conflict = Some(position.index);
+    } else if first == position.index + 1 && first < end && read_term(first)? < position.term {
+        conflict = Some(first);
     }
 
-    let records = log.read(checked..checked + 1).map_err(failed)?;
-    let fits = |term| if checked == position.index { term == position.term } else { term >= position.term };
-    if records.first().is_some_and(|record| fits(record.term)) {
-        return Ok(());
+    for index in (first..end.min(position.index)).rev() {
+        if read_term(index)? <= position.term {
+            break;
+        }
+        conflict = Some(index);
     }
-
-    tracing::warn!(index = checked, "the log ends with entries that were never committed: truncating them");
-    write_durably(|done| log.truncate_after(checked.checked_sub(1), done)).await
+    Ok(conflict)
 }
 
 /// Starts a write to the log, and waits until it is synced.
@@ -334,5 +362,18 @@ mod tests {
         assert_eq!(log.bounds().last.expect("held").index, 6);
         truncate_conflict(&log, at(4, 3)).await.expect("truncated");
         assert_eq!(log.bounds().last.expect("purged").index, 4);
+    }
+
+    /// A leader may commit entries of an earlier term than those that it replaces.
+    #[test]
+    fn entries_of_a_later_term_before_the_state_conflict() {
+        let log = MemoryLog::new();
+        let terms = [1, 1, 3, 3, 3];
+        let records = (0..).zip(terms).map(|(index, term)| LogRecord { index, term, leader: 1, payload: Bytes::new() });
+        log.append(records.collect(), Box::new(|_| ()));
+
+        for index in [2, 4, 9] {
+            assert_eq!(find_conflict(&log, Position { index, term: 2, leader: 0 }).expect("readable"), Some(2));
+        }
     }
 }

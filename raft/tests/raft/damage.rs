@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use quilt_proto::{Op, Txn};
 use quilt_raft::{Consistency, OpenError, Repaired};
-use quilt_state::{Batch, Family, Store};
-use quilt_storage::Home;
+use quilt_state::{Batch, Family, Store, persisted_position};
+use quilt_storage::{Home, LogEngine, LogRecord};
 
 use crate::harness::{Cluster, DEADLINE, create, key, last_revision, noise};
 
@@ -427,5 +427,28 @@ async fn a_damaged_snapshot_is_not_sent() {
     cluster.same_state().await;
     assert_all_values(&cluster, away, 60).await;
     assert!(cluster.get(leader).status().error.is_none());
+    cluster.stop().await;
+}
+
+/// The state has applied the entries of a new leader, while the log still ends with those that they replace. A crash of
+/// release 0.5.0 could leave that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tail_that_the_state_has_replaced_is_truncated() {
+    let (mut cluster, _, followers) = filled(10).await;
+    let hit = followers[0];
+    cluster.shut_down(hit).await;
+
+    let identity = Home::identity_of(&cluster.data(hit)).expect("readable").expect("it has data");
+    let home = Home::open(&cluster.data(hit), identity).expect("opens");
+    let applied = persisted_position(&home.state).expect("readable").expect("it was flushed");
+    let entry = home.log.read(applied.index..applied.index + 1).expect("it is there").remove(0);
+    let stale = (0..3).map(|more| LogRecord { index: entry.index + more, term: entry.term - 1, ..entry.clone() });
+    home.log.truncate_after(Some(entry.index - 1), Box::new(|done| done.expect("truncated")));
+    home.log.append(stale.collect(), Box::new(|done| done.expect("appended")));
+    drop(home);
+
+    cluster.restart(hit).await;
+    cluster.same_state().await;
+    assert_all_values(&cluster, hit, 10).await;
     cluster.stop().await;
 }
