@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::future::{Either, select};
 use openraft::type_config::TypeConfigExt;
 
@@ -62,12 +63,14 @@ pub(crate) async fn track(
 
     let mut last = (0, None);
     let mut members = None;
+    let stored_members = watch::Sender::new(Bytes::new());
+    drop(TypeConfig::spawn(store_members(stored_members.subscribe(), snapshots)));
     loop {
         let held = leadership.borrow_and_update().held();
         let (seen, is_alone) = {
             let metrics = role.borrow_and_update();
             if members.as_ref() != Some(&metrics.membership_config) {
-                apply_membership(&metrics.membership_config, &peers, &snapshots);
+                apply_membership(&metrics.membership_config, &peers, &stored_members);
                 members = Some(Arc::clone(&metrics.membership_config));
             }
 
@@ -99,15 +102,22 @@ pub(crate) async fn track(
     }
 }
 
-/// Connects to the members, and stores their addresses outside the replicated state, so that a replica that loses the
-/// state can still find its peers.
-fn apply_membership(membership: &StoredMembership, peers: &Peers, snapshots: &Arc<dyn SnapshotHome>) {
+/// Connects to the members, and has their addresses stored.
+fn apply_membership(membership: &StoredMembership, peers: &Peers, stored: &watch::Sender<Bytes>) {
     peers.members(membership.nodes().map(|(id, node)| (*id, node.addr.clone())));
 
     let encoded = encode_members(membership.nodes().map(|(id, node)| (*id, node.addr.as_str())));
     if !encoded.is_empty() {
-        let snapshots = Arc::clone(snapshots);
-        // Nothing waits for this write: the members are read only after the state is lost.
-        drop(TypeConfig::spawn_blocking(move || snapshots.save_members(&encoded)));
+        stored.send_replace(encoded);
+    }
+}
+
+/// Stores the newest members outside the replicated state, so that a replica that loses the state can still find its
+/// peers. This task is the only writer, so older members never replace newer ones. It ends with the sender.
+async fn store_members(mut members: watch::Receiver<Bytes>, snapshots: Arc<dyn SnapshotHome>) {
+    while members.changed().await.is_ok() {
+        let encoded = members.borrow_and_update().clone();
+        let snapshots = Arc::clone(&snapshots);
+        drop(TypeConfig::spawn_blocking(move || snapshots.save_members(&encoded)).await);
     }
 }
