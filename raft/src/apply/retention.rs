@@ -1,6 +1,9 @@
 //! [`Retention`]: limits the size of the Raft log, in bytes. Entries are purged once the flushed state and the newest
 //! snapshot both cover them, but enough stay to catch up a peer that was away. A peer that is receiving a snapshot
 //! continues with the entries after it, so these entries stay too, within bounds, however long the transfer takes.
+//!
+//! A purge destroys data, and replication is no protection against a step that all replicas take at once. So each has
+//! its own [`Stagger`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,15 +16,20 @@ use quilt_state::{Store, persisted_position};
 use quilt_storage::LogEngine;
 
 use crate::apply::state_machine::Raft;
+use crate::base::duration::millis;
 use crate::base::error::AdminError;
 use crate::base::types::TypeConfig;
 use crate::disk::snapshot::SnapshotHome;
 use crate::disk::space::{Room, Space};
+use crate::state::clock::Clock;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
 
 /// How often the size of the log is checked.
 const INTERVAL: Duration = Duration::from_secs(10);
+/// The shortest time before a check. The first one comes that soon, because a start may be due to a full disk or a
+/// smaller limit.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Time limit for taking a snapshot, which flushes the state and checksums new files.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
 /// A snapshot that is not urgent may pause while it is taken, to leave the disk to other writes. This limits the sum of
@@ -77,6 +85,34 @@ impl Drop for Sending<'_> {
     }
 }
 
+/// What keeps the purges of one replica apart from those of the others: its rank among the members.
+#[derive(Clone, Copy, Debug)]
+struct Stagger {
+    rank: u64,
+    members: u64,
+}
+
+impl Stagger {
+    /// Returns this replica's size of the log, which is up to a fifth above `bytes`. All replicas have the same
+    /// entries, so different sizes give different positions.
+    fn scale(self, bytes: u64) -> u64 {
+        bytes.saturating_add(bytes / 5 / self.members * self.rank)
+    }
+
+    /// Returns this replica's offset within `span`. A burst of writes can pass the sizes of all replicas between two
+    /// checks, so the checks are spread over time too.
+    fn offset_ms(self, span: Duration) -> u64 {
+        millis(span) / self.members * self.rank
+    }
+
+    /// Returns the time from the cluster time `now_ms` to this replica's next check.
+    fn until_next_check(self, now_ms: u64) -> Duration {
+        let interval_ms = millis(INTERVAL);
+        let since_last_ms = (now_ms + millis(PAUSE_MIN) + interval_ms - self.offset_ms(INTERVAL)) % interval_ms;
+        PAUSE_MIN + Duration::from_millis(interval_ms - since_last_ms)
+    }
+}
+
 #[derive(Clone)]
 pub(crate) struct Retention {
     pub(crate) raft: Raft,
@@ -88,23 +124,35 @@ pub(crate) struct Retention {
     /// With little room on the disk, a quarter of `keep_bytes` is kept, and nothing for outgoing snapshots.
     pub(crate) space: Space,
     pub(crate) outgoing: Arc<OutgoingSnapshots>,
+    pub(crate) clock: Arc<Clock>,
 }
 
 impl Retention {
     /// Keeps the log within bounds until the replica stops.
     pub(crate) async fn run(self) {
+        TypeConfig::sleep(PAUSE_MIN).await;
+        TypeConfig::sleep(Duration::from_millis(self.stagger().offset_ms(INTERVAL))).await;
         loop {
-            TypeConfig::sleep(INTERVAL).await;
             if let Err(error) = self.enforce().await {
                 tracing::warn!(error, "could not purge the log");
             }
+            TypeConfig::sleep(self.stagger().until_next_check(self.clock.now_ms())).await;
         }
+    }
+
+    fn stagger(&self) -> Stagger {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let others: Vec<u64> =
+            metrics.membership_config.nodes().map(|(id, _)| *id).filter(|id| *id != metrics.id).collect();
+        let rank = others.iter().filter(|id| **id < metrics.id).count();
+        Stagger { rank: rank as u64, members: others.len() as u64 + 1 }
     }
 
     /// Purges the log if it is too large. Returns the last index purged, if any.
     pub(crate) async fn enforce(&self) -> Result<Option<u64>, String> {
         let bytes = self.log.bytes();
-        let usual = self.keep_bytes.min(self.space.log_bytes_max());
+        let usual = self.stagger().scale(self.keep_bytes.min(self.space.log_bytes_max()));
         let (keep_bytes, needed) = match self.space.room() {
             Room::Enough if bytes <= usual.saturating_mul(FOR_SNAPSHOTS_MAX) => (usual, self.outgoing.needed()),
             Room::Enough => (usual, None),
@@ -190,6 +238,30 @@ pub(crate) async fn take_snapshot(raft: &Raft, index: u64, timeout: Duration) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn staggers(members: u64) -> impl Iterator<Item = Stagger> {
+        (0..members).map(move |rank| Stagger { rank, members })
+    }
+
+    #[test]
+    fn replicas_keep_different_sizes_of_log() {
+        let sizes = |members| staggers(members).map(|stagger| stagger.scale(256 << 20) >> 20).collect::<Vec<_>>();
+
+        assert_eq!(sizes(1), [256]);
+        assert_eq!(sizes(3), [256, 273, 290]);
+        assert_eq!(sizes(5), [256, 266, 276, 286, 296]);
+    }
+
+    #[test]
+    fn replicas_check_their_logs_in_turns() {
+        for now_ms in [0, 1, 3_333, 9_999, 1_234_567] {
+            let waits: Vec<_> = staggers(3).map(|stagger| stagger.until_next_check(now_ms)).collect();
+            assert!(waits.iter().all(|wait| (PAUSE_MIN..=PAUSE_MIN + INTERVAL).contains(wait)), "{waits:?}");
+
+            let turns: Vec<_> = waits.iter().map(|wait| (now_ms + millis(*wait)) % millis(INTERVAL)).collect();
+            assert_eq!(turns, [0, 3_333, 6_666]);
+        }
+    }
 
     /// The log is kept after the lowest entry that an outgoing snapshot covers, also when a transfer is interrupted and
     /// the snapshot is resent, and for a while after sending has ended.

@@ -129,6 +129,7 @@ pub(super) async fn assemble(
         keep_bytes: options.log_keep_bytes,
         space: disk.space.clone(),
         outgoing,
+        clock: Arc::clone(&clock),
     };
 
     let pools = quilt_shares::Pools::default();
