@@ -79,7 +79,7 @@ impl Backups {
         let voters = (1..=3).map(|id| (ReplicaId(id), format!("10.0.0.{id}:7443")));
         let voters: BTreeMap<_, _> = voters.collect();
         let new = NewEpoch { identity: identity(replica), epoch, voters, forget: &|_| false };
-        restore(file, &self.at(dir), &new)
+        Ok(restore(file, &self.at(dir), &new)?.commit()?)
     }
 
     fn home(&self, dir: &str, replica: u64) -> Home {

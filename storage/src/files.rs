@@ -36,6 +36,11 @@ pub(crate) fn names(path: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
+/// Whether a directory has a file with this extension.
+pub(crate) fn has_extension(dir: &Path, extension: &str) -> io::Result<bool> {
+    Ok(names(dir)?.iter().any(|name| Path::new(name).extension().is_some_and(|found| found == extension)))
+}
+
 const READ_BYTES: usize = 256 << 10;
 
 /// SHA-256 and length of a file.

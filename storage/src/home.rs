@@ -13,7 +13,9 @@
 //! members         the members of the control plane, as last known
 //! damaged/        the last damaged state
 //! damaged-log/    the last damaged log
-//! log.new/        a log that is being built to replace a damaged one
+//! log.new/        a log that is being built: the first one, or the replacement of a damaged one
+//! restoring/      a restore that is being built
+//! restoring.done/ a complete restore whose files are being moved into place
 //! ```
 //!
 //! The *state* is the RocksDB database that results from applying the log. An *epoch* begins with each restore from a
@@ -27,6 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use prost::Message;
+use quilt_durable::Durable;
 use quilt_proto::FeatureLevel;
 use quilt_proto::state::MachineState;
 use quilt_state::{Family, Store, StoreError, persisted_position};
@@ -34,11 +37,12 @@ use rocksdb::{Cache, ErrorKind};
 
 use crate::damage::{self, DamageMarker};
 use crate::db::{self, Memory, Presence};
-use crate::files;
 use crate::format::{self, FormatError, Identity, IdentityFile};
+use crate::log::directory::{log_of, read_marker};
 use crate::log::{self, LogEngine, LogError, RocksLog, damage_in_manifest};
 use crate::snapshot::{SnapshotError, Snapshots, io_error};
 use crate::state::{RocksStore, failed};
+use crate::{files, restore};
 
 /// Why a data directory could not be opened or restored.
 #[derive(Debug, thiserror::Error)]
@@ -110,8 +114,9 @@ impl Home {
     /// The errors of [`Home::open`].
     pub fn open_with(dir: &Path, identity: Identity, memory: Memory) -> Result<Self, HomeError> {
         let lock = lock(dir)?;
-        let log_dir = dir.join("log");
-        log::finish(dir).map_err(io_error(&log_dir))?;
+        restore::settle(dir)?;
+        let log_dir = log_of(dir);
+        log::directory::finish(dir).map_err(io_error(&log_dir))?;
 
         let stored = match format::read(dir)? {
             Some(stored) => {
@@ -133,8 +138,7 @@ impl Home {
         if !log_dir.exists() && !pointer(dir).exists() {
             first_state(dir)?;
         }
-        files::create_dir(&log_dir).map_err(io_error(&log_dir))?;
-        files::sync_dir(dir).map_err(io_error(dir))?;
+        log::directory::create_first(dir, &memory)?;
 
         let log = match RocksLog::open(&log_dir, &memory) {
             Err(LogError::Lost { reason, .. }) => {
@@ -155,12 +159,7 @@ impl Home {
         let opener = StateOpener { dir, memory, cache, presence };
         let (state, missing) = match opener.open_current()? {
             OpenedState::Intact(state) => {
-                record_purge(&log, &state)?;
-                // A log that has lost entries cannot be compared with the state until a state that covers these entries
-                // has been restored.
-                if log.loss().is_none() {
-                    check_consistency(dir, &*log, &state)?;
-                }
+                fit_log_to_state(dir, &log, &state)?;
                 (state, None)
             }
             // The log is empty too, so the vote is lost. Refuse to start: under its old id, the replica could vote
@@ -201,7 +200,7 @@ impl Home {
     /// # Errors
     /// The identity file cannot be read, or has a newer format.
     pub fn identity_of(dir: &Path) -> Result<Option<Identity>, HomeError> {
-        Ok(format::read(dir)?.map(|stored| stored.identity))
+        Ok(format::read(&restore::find_holder(dir, "identity"))?.map(|stored| stored.identity))
     }
 
     /// The feature level of the data in a directory; `None` if it is empty. Works while another process uses the
@@ -281,7 +280,7 @@ impl Home {
     /// Whether a replica marked its state or its log as damaged. The next start repairs them.
     #[must_use]
     pub fn is_marked_damaged(dir: &Path) -> bool {
-        damage::read_marker(dir).is_ok_and(|marker| marker.is_some()) || log::damage_marker(&dir.join("log")).is_some()
+        [damage::read_marker(dir), read_marker(&log_of(dir))].iter().any(|marker| matches!(marker, Ok(Some(_))))
     }
 
     #[must_use]
@@ -290,23 +289,18 @@ impl Home {
     }
 }
 
-/// The files and directories that a restore replaces. A restore moves the old identity away first and the new one into
-/// place last: without an identity file, a start refuses the other files.
-pub(crate) const DATA: [&str; 5] = ["identity", "log", "state", "snapshots", "incoming"];
-
 /// Creates the directory if necessary, and locks it for this process.
 pub(crate) fn lock(dir: &Path) -> Result<File, HomeError> {
     if let Some(parent) = dir.parent() {
         std::fs::create_dir_all(parent).map_err(io_error(parent))?;
     }
-    files::create_dir(dir).map_err(io_error(dir))?;
+    quilt_durable::durable_directory(dir).map_err(io_error(dir))?;
 
-    let mode = std::fs::metadata(dir).map_err(io_error(dir))?.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
-        // The mode of an empty directory is corrected, since it was created for this replica. If it has data, the
-        // operator has to decide about its mode.
+    // The mode of an empty directory is corrected, since it was created for this replica. If it has data, the operator
+    // has to decide about its mode.
+    if let Err(error) = check_mode(dir) {
         if !files::names(dir).map_err(io_error(dir))?.is_empty() {
-            return Err(HomeError::Mode { dir: dir.into(), mode });
+            return Err(error);
         }
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(io_error(dir))?;
     }
@@ -318,6 +312,12 @@ pub(crate) fn lock(dir: &Path) -> Result<File, HomeError> {
         Err(TryLockError::WouldBlock) => Err(HomeError::InUse(dir.into())),
         Err(TryLockError::Error(source)) => Err(io_error(&path)(source).into()),
     }
+}
+
+/// Refuses a directory that other users can access.
+pub(crate) fn check_mode(dir: &Path) -> Result<(), HomeError> {
+    let mode = std::fs::metadata(dir).map_err(io_error(dir))?.permissions().mode() & 0o777;
+    if mode & 0o077 == 0 { Ok(()) } else { Err(HomeError::Mode { dir: dir.into(), mode }) }
 }
 
 /// The directory that holds the states.
@@ -438,38 +438,23 @@ pub(crate) fn next_state(home: &Path) -> io::Result<(String, PathBuf)> {
 }
 
 /// Makes a state the current one, atomically.
-pub(crate) fn point_to_state(home: &Path, name: &str) -> io::Result<()> {
-    files::sync_dir(&states(home))?;
-    files::replace(&pointer(home), format!("{name}\n").as_bytes())
+pub(crate) fn point_to_state(home: &Path, name: &str) -> io::Result<Durable> {
+    quilt_durable::switch_pointer(&pointer(home), name)
 }
 
-/// Stores the position of a purge that a power cut has kept from the disk. The log then continues after the state.
-fn record_purge(log: &RocksLog, state: &RocksStore) -> Result<(), HomeError> {
+/// Finishes a purge whose position a power cut has kept from the disk, and refuses a log that does not belong to the
+/// state.
+fn fit_log_to_state(dir: &Path, log: &RocksLog, state: &RocksStore) -> Result<(), HomeError> {
     let applied = persisted_position(state).map_err(|error| StoreError(error.to_string()))?;
-    let Some(applied) = applied.filter(|applied| log.outline().is_completed_by(applied.index)) else { return Ok(()) };
-
-    tracing::info!(upto = applied.index, "finishing an interrupted purge of the log");
-    Ok(log::write_durably(|done| log.resolve_loss(applied, done))?)
-}
-
-/// Checks that log and state belong together. If the log and its vote are missing, or if the log starts after the last
-/// entry applied to the state, the replica cannot continue safely.
-fn check_consistency(dir: &Path, log: &dyn LogEngine, state: &RocksStore) -> Result<(), HomeError> {
-    let row = state.get(Family::Meta, quilt_state::row::MACHINE)?.unwrap_or_default();
-    let machine = MachineState::decode(row)
-        .map_err(|error| StoreError(format!("cannot decode the row of the state machine: {error}")))?;
-    let damaged = |reason: String| Err(HomeError::Damaged { dir: dir.into(), reason });
-
-    let bounds = log.bounds();
-    if machine.applied_index > 0 && bounds.last.is_none() && log.vote().is_none() {
-        return damaged(format!("its state ends at log entry {}, but its log is empty", machine.applied_index));
+    if let Some(applied) = applied
+        && log.outline().is_completed_by(applied.index)
+    {
+        tracing::info!(upto = applied.index, "finishing an interrupted purge of the log");
+        log::write_durably(|done| log.resolve_loss(applied, done))?;
     }
-    match bounds.purged {
-        Some(purged) if machine.applied_index < purged.index => damaged(format!(
-            "its state ends at log entry {}, but its log starts at entry {}",
-            machine.applied_index,
-            purged.index + 1
-        )),
-        _ => Ok(()),
+
+    match log.outline().find_mismatch(applied.unwrap_or_default().index) {
+        Some(reason) => Err(HomeError::Damaged { dir: dir.into(), reason }),
+        None => Ok(()),
     }
 }

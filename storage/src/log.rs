@@ -7,6 +7,7 @@
 //! writing the data. From then on, every call that writes or reads entries fails with [`LogError::Stopped`], and the
 //! process has to end.
 
+pub(crate) mod directory;
 mod extend;
 mod memory;
 mod record;
@@ -26,9 +27,9 @@ use bytes::Bytes;
 pub use memory::MemoryLog;
 pub use quilt_state::Position as LogPosition;
 pub use rocks::RocksLog;
-pub(crate) use rocks::{check_entries, damage_marker, read_outline};
-pub(crate) use salvage::{finish, is_salvageable, salvage, was_reverted};
-pub(crate) use torn::{Tail, damage_in_manifest, damaged_at, inspect};
+pub(crate) use rocks::{check_entries, read_outline};
+pub(crate) use salvage::{is_salvageable, salvage, was_reverted};
+pub(crate) use torn::damage_in_manifest;
 
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,6 +92,18 @@ impl LogOutline {
     /// Whether the replica has never voted and never had an entry.
     pub(crate) const fn is_empty(&self) -> bool {
         self.loss.is_none() && !self.has_vote && self.bounds.last.is_none()
+    }
+
+    /// Says why a replica cannot continue with this log and an intact state at entry `applied`. A log that has lost
+    /// entries cannot be judged before its repair.
+    pub(crate) fn find_mismatch(&self, applied: u64) -> Option<String> {
+        if self.is_empty() && applied > 0 {
+            return Some(format!("its state ends at log entry {applied}, but its log is empty"));
+        }
+
+        let first = self.bounds.purged?.index + 1;
+        let has_gap = self.loss.is_none() && applied + 1 < first;
+        has_gap.then(|| format!("its state ends at log entry {applied}, but its log starts at entry {first}"))
     }
 
     /// Whether all that the log lacks is the position of a purge, which a state at entry `applied` can supply.

@@ -3,10 +3,16 @@
 //!
 //! [`quilt_state::new_epoch`] converts the backup's *state*, the database that results from applying the Raft log, into
 //! the first state of the new epoch. The caller provides the Raft membership and vote.
+//!
+//! A restore builds a whole data directory in `restoring/`, and takes effect when that is renamed to `restoring.done/`.
+//! Its files are then moved into place one by one. After a crash, the next start goes on with that.
 
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use quilt_durable::StagedDirectory;
 use quilt_state::{EpochOptions, EpochSummary, Store, invariant, new_epoch};
 
 use crate::archive;
@@ -18,6 +24,16 @@ use crate::home::{self, Home, HomeError};
 use crate::log::{LogEngine, RocksLog, write_durably};
 use crate::snapshot::{Manifest, SnapshotError, io_error, machine_state};
 use crate::state::{RocksStore, failed};
+
+/// The directory in which a restore is built.
+pub const RESTORING: &str = "restoring";
+
+/// The name of that directory once the restore has taken effect.
+const DONE: &str = "restoring.done";
+
+/// The data of a replica, which a restore moves aside. The old identity goes first and the new one comes last: without
+/// that file, an earlier release refuses the mixture in between.
+const DATA: [&str; 5] = ["identity", "log", "state", "snapshots", "incoming"];
 
 /// The result of verifying a backup.
 #[derive(Debug)]
@@ -83,36 +99,99 @@ pub struct RestoreOptions<'a> {
     pub vote: Bytes,
 }
 
-/// Restores a backup into a data directory. Existing data of a replica is moved to `DIR/before-<epoch>`; other files
-/// are not touched.
-///
-/// The new data is built in a subdirectory and moved into place at the end, so an interrupted restore can be repeated.
+/// A restore that is built, and has not changed the data directory yet.
+#[derive(Debug)]
+#[must_use = "a restore has no effect until it is committed"]
+pub struct StagedRestore {
+    dir: PathBuf,
+    staged: StagedDirectory,
+    summary: EpochSummary,
+    _lock: File,
+}
+
+impl StagedRestore {
+    /// The new data directory. Files that the caller adds to it, such as keys, take effect together with the data.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        self.staged.path()
+    }
+
+    /// Lets the restore take effect. Existing data of a replica is moved to [`previous_data_dir`].
+    ///
+    /// # Errors
+    /// A file cannot be moved.
+    pub fn commit(self) -> Result<EpochSummary, HomeError> {
+        let done = self.dir.join(DONE);
+        self.staged.publish(&done).map_err(io_error(&done))?;
+        move_into_place(&self.dir)?;
+        Ok(self.summary)
+    }
+}
+
+/// Builds the restore of a backup inside a data directory, and keeps that directory locked.
 ///
 /// # Errors
 /// The backup is damaged, the directory is in use or has the data of this or a later epoch, or a file cannot be read or
 /// written.
-pub fn restore(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Result<EpochSummary, HomeError> {
-    let _lock = home::lock(dir)?;
+pub fn restore(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Result<StagedRestore, HomeError> {
+    let lock = home::lock(dir)?;
+    move_into_place(dir)?;
     check_target(dir, &options.identity, options.epoch)?;
 
-    let new = dir.join("restoring");
-    files::remove_dir(&new).map_err(io_error(&new))?;
-    files::create_dir(&new).map_err(io_error(&new))?;
-    let summary = build(backup, &new, options)?;
+    let staged = StagedDirectory::create(dir.join(RESTORING)).map_err(io_error(dir))?;
+    let summary = build(backup, staged.path(), options)?;
+    Ok(StagedRestore { dir: dir.to_owned(), staged, summary, _lock: lock })
+}
 
-    set_aside(dir, options.epoch)?;
-    for name in home::DATA.iter().rev() {
-        let from = new.join(name);
-        let to = dir.join(name);
-        // Delete any directory that is still at the target. It was left by an interrupted restore into the same epoch,
-        // which has already moved the earlier data to `before-<epoch>`.
-        files::remove_dir(&to).map_err(io_error(&to))?;
-        std::fs::rename(&from, &to).map_err(io_error(&to))?;
-        files::sync_dir(dir).map_err(io_error(dir))?;
+/// Finishes a restore that was interrupted after it had taken effect, if there is one.
+///
+/// # Errors
+/// The directory is in use, or a file cannot be moved.
+pub fn finish(dir: &Path) -> Result<(), HomeError> {
+    if !dir.join(DONE).exists() {
+        return Ok(());
     }
 
-    files::remove_dir(&new).map_err(io_error(&new))?;
-    Ok(summary)
+    let _lock = home::lock(dir)?;
+    move_into_place(dir)
+}
+
+/// Whether a restore was interrupted, before or after it took effect.
+#[must_use]
+pub fn is_unfinished(dir: &Path) -> bool {
+    dir.join(RESTORING).exists() || dir.join(DONE).exists()
+}
+
+/// Finishes or deletes an interrupted restore in a locked directory.
+pub(crate) fn settle(dir: &Path) -> Result<(), HomeError> {
+    move_into_place(dir)?;
+    let abandoned = dir.join(RESTORING);
+    Ok(files::remove_dir(&abandoned).map_err(io_error(&abandoned))?)
+}
+
+/// Returns the directory from which the next start takes the file or directory `name`.
+pub(crate) fn find_holder(dir: &Path, name: &str) -> PathBuf {
+    let done = dir.join(DONE);
+    if done.join(name).exists() { done } else { dir.to_owned() }
+}
+
+/// Moves the files of a restore that has taken effect into a locked directory. May be interrupted and repeated.
+fn move_into_place(dir: &Path) -> Result<(), HomeError> {
+    let done = dir.join(DONE);
+    if let Some(restored) = format::read(&done)? {
+        let aside = previous_data_dir(dir, restored.epoch);
+        set_aside(dir, &aside).map_err(io_error(&aside))?;
+
+        let mut names = files::names(&done).map_err(io_error(&done))?;
+        names.retain(|name| name != "LOCK");
+        names.sort_by_key(|name| name == "identity");
+        for name in names {
+            let to = dir.join(&name);
+            quilt_durable::rename(&done.join(name), &to).map_err(io_error(&to))?;
+        }
+    }
+
+    Ok(files::remove_dir(&done).map_err(io_error(&done))?)
 }
 
 /// Checks that a restore into `epoch` may replace the data in `dir`, if there is any. Changes nothing.
@@ -166,19 +245,23 @@ fn create_log(dir: &Path, options: &RestoreOptions<'_>) -> Result<(), HomeError>
     Ok(write_durably(|done| log.save_vote(options.vote.clone(), done))?)
 }
 
-/// Moves existing data to [`previous_data_dir`].
-fn set_aside(dir: &Path, epoch: u64) -> Result<(), HomeError> {
-    let aside = previous_data_dir(dir, epoch);
-    for name in home::DATA {
-        let from = dir.join(name);
-        let to = aside.join(name);
-        if from.exists() && !to.exists() {
-            files::create_dir(&aside).map_err(io_error(&aside))?;
-            std::fs::rename(&from, &to).map_err(io_error(&to))?;
-            files::sync_dir(&aside).map_err(io_error(&aside))?;
+/// Moves those parts of the existing data to `aside` whose replacement is not in place yet.
+fn set_aside(dir: &Path, aside: &Path) -> io::Result<()> {
+    for name in DATA {
+        let old = dir.join(name);
+        if !old.exists() || !dir.join(DONE).join(name).exists() {
+            continue;
         }
+
+        // An earlier restore into this epoch has kept the data from before the epoch, which must not be overwritten.
+        let mut kept = aside.join(name);
+        while kept.exists() {
+            kept.add_extension("again");
+        }
+        quilt_durable::durable_directory(aside)?;
+        quilt_durable::rename(&old, &kept)?;
     }
-    Ok(files::sync_dir(dir).map_err(io_error(dir))?)
+    Ok(())
 }
 
 /// The directory to which a restore into `epoch` moves the existing data.

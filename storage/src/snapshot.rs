@@ -22,6 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
+use quilt_durable::{Durable, StagedDirectory};
 use quilt_proto::FeatureLevel;
 use quilt_proto::state::MachineState;
 use quilt_state::{Family, StoreError};
@@ -126,6 +127,11 @@ impl Snapshot {
         Ok(RocksStore::new(db.map_err(crate::state::failed)?, DamageMarker::detached()))
     }
 
+    /// Lets the last reference delete the files.
+    fn retire(&self, _newer: Durable) {
+        self.replaced.store(true, Ordering::Release);
+    }
+
     fn path(&self, file: &ManifestFile) -> PathBuf {
         self.dir.join(DATA).join(&file.name)
     }
@@ -222,7 +228,8 @@ impl Snapshots {
             std::fs::remove_file(&path).map_err(io_error(&path))?;
         }
 
-        let newest = newest_complete(home, &stored)?;
+        let newest = find_newest(home, &stored)?;
+        remove_others(home, newest.as_ref())?;
         Ok(Self {
             shared: Arc::new(Shared {
                 home: home.to_owned(),
@@ -260,17 +267,13 @@ impl Snapshots {
         let _building = self.shared.building.lock();
         let newest = self.newest();
 
-        let snapshots_dir = snapshots_dir(&self.shared.home);
-        let unfinished = snapshots_dir.join(format!("build{UNFINISHED}"));
-        files::remove_dir(&unfinished).map_err(io_error(&unfinished))?;
-        files::create_dir(&unfinished).map_err(io_error(&unfinished))?;
-
-        let data = unfinished.join(DATA);
+        let unfinished = self.stage("build")?;
+        let data = unfinished.path().join(DATA);
         self.shared.store.checkpoint(&data)?;
         let machine = machine_state(&data, &self.shared.memory)?.ok_or(SnapshotError::Empty)?;
         let mut manifest = Manifest::from_state(&machine, &self.shared.stored);
         if let Some(newest) = newest.filter(|newest| newest.manifest.same_state(&manifest)) {
-            files::remove_dir(&unfinished).map_err(io_error(&unfinished))?;
+            files::remove_dir(unfinished.path()).map_err(io_error(unfinished.path()))?;
             return Ok(newest);
         }
 
@@ -280,7 +283,13 @@ impl Snapshots {
             }
         }
 
-        self.keep(manifest, &unfinished)
+        self.keep(manifest, unfinished)
+    }
+
+    /// Begins the directory of a snapshot. Each `origin` has one at a time.
+    pub(crate) fn stage(&self, origin: &str) -> Result<StagedDirectory, SnapshotError> {
+        let path = snapshots_dir(&self.shared.home).join(format!("{origin}{UNFINISHED}"));
+        StagedDirectory::create(path.clone()).map_err(io_error(&path))
     }
 
     /// Deletes the damaged snapshot at a position and builds another. Returns the newest one if it has already been
@@ -337,28 +346,24 @@ impl Snapshots {
     }
 
     /// Completes the snapshot in `unfinished` and makes it the newest one, unless there is one of a later position.
-    pub(crate) fn keep(&self, manifest: Manifest, unfinished: &Path) -> Result<Arc<Snapshot>, SnapshotError> {
-        let path = unfinished.join(MANIFEST);
+    pub(crate) fn keep(&self, manifest: Manifest, unfinished: StagedDirectory) -> Result<Arc<Snapshot>, SnapshotError> {
+        let path = unfinished.path().join(MANIFEST);
         files::replace(&path, &manifest.encode()).map_err(io_error(&path))?;
-        let data = unfinished.join(DATA);
-        files::sync_dir(&data).map_err(io_error(&data))?;
 
-        let snapshots_dir = snapshots_dir(&self.shared.home);
-        let dir = snapshots_dir.join(manifest.id());
+        let dir = snapshots_dir(&self.shared.home).join(manifest.id());
         let mut newest = self.shared.newest.lock();
         // Discard this snapshot if one that is at least as new was received while this one was built.
         if let Some(newest) = newest.as_ref().filter(|newest| newest.manifest.position() >= manifest.position()) {
-            files::remove_dir(unfinished).map_err(io_error(unfinished))?;
+            files::remove_dir(unfinished.path()).map_err(io_error(unfinished.path()))?;
             return Ok(newest.clone());
         }
 
         files::remove_dir(&dir).map_err(io_error(&dir))?;
-        std::fs::rename(unfinished, &dir).map_err(io_error(&dir))?;
-        files::sync_dir(&snapshots_dir).map_err(io_error(&snapshots_dir))?;
+        let published = unfinished.publish(&dir).map_err(io_error(&dir))?;
 
         let snapshot = Arc::new(Snapshot { dir, manifest, replaced: AtomicBool::new(false) });
         if let Some(old) = newest.replace(snapshot.clone()) {
-            old.replaced.store(true, Ordering::Release);
+            old.retire(published);
         }
         Ok(snapshot)
     }
@@ -510,61 +515,51 @@ pub(crate) fn machine_state(dir: &Path, memory: &Memory) -> Result<Option<Machin
     Ok(Some(machine.map_err(|error| StoreError(format!("cannot decode the row of the state machine: {error}")))?))
 }
 
-/// Verifies the files of complete snapshots. Returns a sentence for each damaged file.
-pub(crate) fn damaged_files(home: &Path) -> io::Result<Vec<String>> {
+/// Finds the snapshot that a start uses: the newest complete one. Changes nothing.
+pub(crate) fn find_newest(home: &Path, stored: &IdentityFile) -> Result<Option<Snapshot>, SnapshotError> {
     let snapshots_dir = snapshots_dir(home);
-    let mut damaged = Vec::new();
     if !snapshots_dir.is_dir() {
-        return Ok(damaged);
+        return Ok(None);
     }
 
-    for name in files::names(&snapshots_dir)? {
-        let dir = snapshots_dir.join(&name);
-        let Some(content) = files::read_optional(&dir.join(MANIFEST))? else { continue };
-        let manifest = match Manifest::decode(&content) {
-            Ok(manifest) => manifest,
-            Err(error) => {
-                damaged.push(format!("{}: {error}", dir.join(MANIFEST).display()));
-                continue;
-            }
-        };
+    // The names sort by position, so a later one is newer.
+    let names = files::names(&snapshots_dir).map_err(io_error(&snapshots_dir))?;
+    for name in names.iter().rev().filter(|name| !name.ends_with(UNFINISHED)) {
+        let dir = snapshots_dir.join(name);
+        let path = dir.join(MANIFEST);
+        let Some(content) = files::read_optional(&path).map_err(io_error(&path))? else { continue };
+        if let Ok(manifest) = Manifest::decode(&content)
+            && manifest.accept(stored).is_ok()
+        {
+            return Ok(Some(Snapshot { dir, manifest, replaced: AtomicBool::new(false) }));
+        }
+    }
+    Ok(None)
+}
 
-        for file in &manifest.files {
-            let path = dir.join(DATA).join(&file.name);
-            match files::checksum(&path) {
-                Ok((found, _)) if found == file.sha256 => {}
-                Ok(_) => damaged.push(format!("{} does not match the checksum in its manifest", path.display())),
-                Err(error) => damaged.push(format!("{}: {error}", path.display())),
-            }
+/// Returns a sentence for each complete snapshot whose manifest cannot be decoded.
+pub(crate) fn list_damaged_manifests(home: &Path) -> io::Result<Vec<String>> {
+    let snapshots_dir = snapshots_dir(home);
+    let names = if snapshots_dir.is_dir() { files::names(&snapshots_dir)? } else { Vec::new() };
+
+    let mut damaged = Vec::new();
+    for name in names {
+        let path = snapshots_dir.join(name).join(MANIFEST);
+        if let Some(Err(error)) = files::read_optional(&path)?.map(|content| Manifest::decode(&content)) {
+            damaged.push(format!("{}: {error}", path.display()));
         }
     }
     Ok(damaged)
 }
 
-/// Finds the newest complete snapshot and removes all others.
-fn newest_complete(home: &Path, stored: &IdentityFile) -> Result<Option<Snapshot>, SnapshotError> {
+/// Removes older snapshots, and what a crash has left of building or deleting one.
+fn remove_others(home: &Path, kept: Option<&Snapshot>) -> Result<(), SnapshotError> {
     let snapshots_dir = snapshots_dir(home);
-    let mut newest: Option<Snapshot> = None;
     for name in files::names(&snapshots_dir).map_err(io_error(&snapshots_dir))? {
-        let dir = snapshots_dir.join(&name);
-        let path = dir.join(MANIFEST);
-        let manifest = if name.ends_with(UNFINISHED) {
-            None
-        } else {
-            let content = files::read_optional(&path).map_err(io_error(&path))?;
-            content
-                .and_then(|content| Manifest::decode(&content).ok())
-                .filter(|manifest| manifest.accept(stored).is_ok())
-        };
-        let Some(manifest) = manifest else {
+        let dir = snapshots_dir.join(name);
+        if kept.is_none_or(|kept| kept.dir != dir) {
             files::remove_dir(&dir).map_err(io_error(&dir))?;
-            continue;
-        };
-
-        // The names sort by position, so a later one is newer.
-        if let Some(older) = newest.replace(Snapshot { dir, manifest, replaced: AtomicBool::new(false) }) {
-            older.replaced.store(true, Ordering::Release);
         }
     }
-    Ok(newest)
+    Ok(())
 }

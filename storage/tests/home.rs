@@ -7,7 +7,7 @@
 mod directory;
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use directory::{copy_tree, wait};
 use prost::Message;
@@ -15,8 +15,8 @@ use quilt_proto::Revision;
 use quilt_proto::state::MachineState;
 use quilt_state::{Batch, Family, Step, Store};
 use quilt_storage::{
-    FORMAT, Home, HomeError, Identity, LogEngine, LogPosition, LogRecord, Loss, Manifest, Snapshot, SnapshotError,
-    SnapshotReceiver, check,
+    FORMAT, Home, HomeError, Identity, LogEngine, LogPosition, LogRecord, Loss, Manifest, Remedy, Snapshot,
+    SnapshotError, SnapshotReceiver, check,
 };
 
 fn identity(replica: u64) -> Identity {
@@ -317,6 +317,71 @@ fn missing_entries_after_the_state_are_a_loss() {
 
     assert_eq!(check(dir.path()).unwrap().problems, ["log: entries up to 91 are lost and not yet recovered"]);
     assert_eq!(open(dir.path()).log.loss(), Some(Loss::Upto(91)));
+}
+
+/// A first start of release 0.5.0 was interrupted after RocksDB had created the log, and before it had added the family
+/// `marks`.
+#[test]
+fn a_half_created_log_is_created_again() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(open(dir.path()));
+    std::fs::remove_dir_all(dir.path().join("log")).unwrap();
+    drop(rocksdb::DB::open_default(dir.path().join("log")).unwrap());
+
+    assert_eq!(check(dir.path()).unwrap().problems, [""; 0]);
+    let home = open(dir.path());
+    assert_eq!(home.log.loss(), None);
+    log(&home, 1);
+}
+
+/// The offline check predicts a start, whatever part of a directory is missing or from an earlier time: a start refuses
+/// if the check names another remedy than a start, and needs no repair if the check finds no problem.
+#[test]
+fn the_offline_check_refuses_what_a_start_refuses() {
+    let work = tempfile::tempdir().unwrap();
+    let [early, late, dir] = ["early", "late", "tried"].map(|name| work.path().join(name));
+    let home = open(&late);
+    log(&home, 9);
+    apply(&home, 2, 0..3);
+    drop(home);
+    copy_tree(&late, &early);
+
+    let home = open(&late);
+    apply(&home, 8, 0..5);
+    home.snapshots.build().unwrap();
+    wait(|done| home.log.purge(LogPosition { index: 5, term: 1, leader: 1 }, done));
+    drop(home);
+
+    let predict = |change: &str| {
+        let report = check(&dir).unwrap();
+        let started = Home::open(&dir, identity(1));
+        assert_eq!(started.is_err(), report.remedy != Remedy::Start, "{change}: {report:?}, {started:?}");
+        let is_repaired = dir.join("damaged").exists() || dir.join("damaged-log").exists();
+        assert!(!is_repaired || !report.problems.is_empty(), "{change}");
+
+        drop(started);
+        std::fs::remove_dir_all(&dir).unwrap();
+    };
+
+    let in_log =
+        std::fs::read_dir(late.join("log")).unwrap().map(|file| Path::new("log").join(file.unwrap().file_name()));
+    let others = ["identity", "log", "state", "state/CURRENT", "state/0000000001", "snapshots"].map(PathBuf::from);
+    for part in in_log.chain(others) {
+        copy_tree(&late, &dir);
+        std::fs::rename(dir.join(&part), dir.join("removed")).unwrap();
+        predict(&format!("without {}", part.display()));
+    }
+
+    for part in ["log", "state"] {
+        copy_tree(&late, &dir);
+        std::fs::remove_dir_all(dir.join(part)).unwrap();
+        copy_tree(&early.join(part), &dir.join(part));
+        predict(&format!("with an earlier {part}"));
+    }
+
+    copy_tree(&late, &dir);
+    std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).unwrap();
+    predict("open to others");
 }
 
 /// Without its log a replica has lost its vote and could vote twice in a term, so it refuses to start.

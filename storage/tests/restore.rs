@@ -62,14 +62,18 @@ fn a_backup_is_restored() {
     };
 
     let new = dir.path().join("new");
-    let summary = restore(&file, &new, &options(1_000)).expect("restores");
+    let summary = restore(&file, &new, &options(1_000)).expect("restores").commit().expect("commits");
     assert_eq!(summary.live_keys, 49);
     assert_eq!(summary.revision, Revision::new(1_000));
 
     let again = restore(&file, &new, &options(1_000)).expect_err("the same epoch");
     assert!(matches!(again, HomeError::AlreadyRestored { epoch: 1_000, .. }), "{again}");
 
-    restore(&file, &new, &options(2_000)).expect("a later epoch");
+    drop(restore(&file, &new, &options(3_000)).expect("a restore that is interrupted"));
+    assert_eq!(Home::open(&new, identity()).expect("opens").epoch(), 1_000);
+    assert!(!new.join("restoring").exists(), "a start deletes what the interrupted restore has built");
+
+    restore(&file, &new, &options(2_000)).expect("a later epoch").commit().expect("commits");
     assert!(previous_data_dir(&new, 2_000).join("state").is_dir(), "the old data is kept");
 
     let older = restore(&file, &new, &options(1_500)).expect_err("an earlier epoch");

@@ -13,8 +13,10 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 use quilt_proto::{Key, ReplicaId, Revision};
-use quilt_state::{EpochOptions, EpochSummary, Input, Machine, Position, feature};
-use quilt_storage::{Home, HomeError, Identity, LogEngine, LogPosition, Loss, Manifest, RestoreOptions, RocksStore};
+use quilt_state::{EpochOptions, Input, Machine, Position, feature};
+use quilt_storage::{
+    Home, HomeError, Identity, LogEngine, LogPosition, Loss, Manifest, RestoreOptions, RocksStore, StagedRestore,
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::codec;
@@ -323,13 +325,13 @@ impl NewEpoch<'_> {
     }
 }
 
-/// Creates a data directory that starts a new epoch with the state of a backup. Every voter creates its own directory,
+/// Builds a data directory that starts a new epoch with the state of a backup. Every voter creates its own directory,
 /// from the same backup and with the same epoch and voters; then all voters are started as usual. See
 /// [`quilt_storage::restore`].
 ///
 /// # Errors
 /// See [`RecoveryError`]. The directory is unchanged then.
-pub fn restore(backup: &Path, dir: &Path, new: &NewEpoch<'_>) -> Result<EpochSummary, RecoveryError> {
+pub fn restore(backup: &Path, dir: &Path, new: &NewEpoch<'_>) -> Result<StagedRestore, RecoveryError> {
     let manifest = quilt_storage::inspect_backup(backup).map_err(HomeError::from)?;
     new.check(&manifest, dir)?;
 

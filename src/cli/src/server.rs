@@ -14,7 +14,7 @@ use quilt_host::audit::AuditLog;
 use quilt_host::config::Role;
 use quilt_host::exit::Failure;
 use quilt_host::identity::names;
-use quilt_host::identity::owner::Owner;
+use quilt_host::identity::owner::{self, Owner};
 use quilt_host::join::Joining;
 use quilt_host::machine;
 use quilt_host::options::{Options, PeerAddress, PublicAccess, Servers, Start};
@@ -208,6 +208,8 @@ impl Server {
     /// Flags that contradict the owner are refused. `token_command` is the command that errors name for getting a new
     /// token.
     pub(super) fn owner(&self, token_command: &'static str) -> anyhow::Result<Option<Owner>> {
+        owner::settle_restore(&self.data_dir)?;
+
         let joining = self.join.as_ref().zip(self.token_file.as_ref());
         match (Owner::read(&self.data_dir, joining.is_some())?, joining) {
             (None, None) => Ok(None),

@@ -1,11 +1,23 @@
-//! `quilt-durable`: replaces files atomically and creates private directories. Replicas, agents and the command line
-//! all use it.
+//! `quilt-durable`: replaces files and directories atomically. Replicas, agents and the command line all use it.
+//!
+//! The power may fail between any two system calls. Three rules keep a directory usable then:
+//!
+//! 1. **Nothing is destroyed before its replacement is durable.** A function that deletes what was replaced takes a
+//!    [`Durable`], which only a finished sync gives.
+//! 2. **A creation of several steps becomes visible by one rename.** A file is written by [`replace_with`], and a
+//!    directory is built as a [`StagedDirectory`]. So whatever has its final name is complete.
+//! 3. **A file has one writer.** [`replace_with`] holds a lock, so two writers never mix their content. Where their
+//!    order matters too, one task owns the file.
 #![forbid(unsafe_code)]
+
+mod directory;
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+pub use directory::{Durable, StagedDirectory, durable_directory, switch_pointer};
 
 /// The mode of a file that only its owner can access.
 pub const PRIVATE: u32 = 0o600;
@@ -26,21 +38,45 @@ pub fn replace_with<E: From<io::Error>>(
     survives: Survives,
     write: impl FnOnce(&mut File) -> Result<(), E>,
 ) -> Result<(), E> {
-    let new = path.with_added_extension("new");
+    let new = temporary_path(path);
+    let mut file = lock_temporary(&new, mode)?;
     let attempt = || {
-        let mut file = File::options().write(true).create(true).truncate(true).mode(mode).open(&new)?;
-        // Set the mode explicitly: the temporary file may be left from an interrupted write, with another mode.
+        // The temporary file may be left from an interrupted write, with content and another mode.
+        file.set_len(0)?;
         file.set_permissions(Permissions::from_mode(mode))?;
         write(&mut file)?;
 
-        if survives == Survives::ProcessCrash {
-            return Ok(fs::rename(&new, path)?);
+        if survives == Survives::HostCrash {
+            file.sync_all()?;
         }
-        file.sync_all()?;
-        Ok(rename(&new, path)?)
+        Ok::<(), E>(fs::rename(&new, path)?)
     };
+    attempt().inspect_err(|_| drop(fs::remove_file(&new)))?;
 
-    attempt().inspect_err(|_| drop(fs::remove_file(&new)))
+    if survives == Survives::HostCrash {
+        sync_parent(path)?;
+    }
+    Ok(())
+}
+
+/// The file in which [`replace_with`] prepares the content of `path`. A crash can leave it behind.
+#[must_use]
+pub fn temporary_path(path: &Path) -> PathBuf {
+    path.with_added_extension("new")
+}
+
+/// Opens a temporary file, and waits until no other writer has it.
+fn lock_temporary(path: &Path, mode: u32) -> io::Result<File> {
+    loop {
+        let file = File::options().write(true).create(true).truncate(false).mode(mode).open(path)?;
+        file.lock()?;
+
+        // The writer that held the lock may have renamed or removed this file.
+        let locked = file.metadata()?.ino();
+        if if_found(fs::metadata(path))?.is_some_and(|named| named.ino() == locked) {
+            return Ok(file);
+        }
+    }
 }
 
 /// Replaces a file that only its owner can access. The new content is durable when this returns.
@@ -57,8 +93,11 @@ pub fn replace_unsynced(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Renames a file within its directory. The new name is durable when this returns.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
+    sync_parent(to)
+}
 
-    let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty());
+fn sync_parent(path: &Path) -> io::Result<()> {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     sync_dir(parent.unwrap_or_else(|| Path::new(".")))
 }
 
@@ -113,5 +152,25 @@ mod tests {
         replace_with(&path, PRIVATE, Survives::HostCrash, half).unwrap_err();
         assert_eq!(read_optional(&path).unwrap().as_deref(), Some(b"first".as_slice()));
         assert_eq!(read_optional(&interrupted).unwrap(), None);
+    }
+
+    #[test]
+    fn writers_of_one_file_take_turns() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("members");
+        let write_often = |byte: u8| {
+            let in_pieces = |file: &mut File| (0..16).try_for_each(|_| file.write_all(&[byte]));
+            for _ in 0..200 {
+                replace_with(&path, PRIVATE, Survives::ProcessCrash, in_pieces).unwrap();
+                let found = fs::read(&path).unwrap();
+                assert_eq!(found, [found[0]; 16]);
+            }
+        };
+
+        std::thread::scope(|threads| {
+            for byte in 0..4 {
+                threads.spawn(move || write_often(byte));
+            }
+        });
     }
 }

@@ -16,11 +16,11 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use rocksdb::{DB, Direction, ErrorKind, IteratorMode, ReadOptions};
 
+use super::directory::{Files, MARKER, REVERTED, inspect_files, read_marker};
 use super::record::{
     COMMITTED, ENTRIES_END, LOST, PURGED, PlacedRecord, VOTE, decode_entry, decode_loss, decode_purge, entry_index,
     entry_key,
 };
-use super::torn::{Tail, damage_in_manifest, damaged_at, inspect};
 use super::view::LogView;
 use super::vote::{self, VoteFile};
 use super::writer::{Change, Sync, Write, WriteError, Writer, take_group};
@@ -29,13 +29,6 @@ use crate::damage::is_damage;
 use crate::db::{MARKS, Memory, marks};
 use crate::files;
 use crate::statistics::DatabaseStatistics;
-
-/// File that marks a log as reverted to an older copy: its entries are intact, but end before entries that the replica
-/// has acknowledged.
-pub(super) const REVERTED: &str = "REVERTED";
-
-/// File in the directory of the log that says why the log is damaged. The next start repairs the log.
-const MARKER: &str = "DAMAGED";
 
 /// How long the position of the committed entry waits for another write before it is written alone.
 const COMMITTED_DELAY: Duration = Duration::from_secs(1);
@@ -128,11 +121,6 @@ impl RocksLog {
     /// Loads the view of an open database, and starts the writer thread.
     fn start(dir: &Path, db: Arc<DB>, memory: &Memory) -> Result<Self, LogError> {
         let view = load(&db)?;
-        let kept = vote::read(dir).map_err(|error| LogError::Open(format!("{}: {error}", dir.display())))?;
-        if view.vote.is_none() && matches!(kept, vote::VoteCopy::Vote(Some(_))) {
-            return Err(LogError::Damaged { what: "the vote in the log".into(), reason: "it is missing".into() });
-        }
-
         let vote = VoteFile::open(dir, view.vote.as_deref());
         let vote = vote.map_err(|error| LogError::Open(format!("the vote file in {}: {error}", dir.display())))?;
 
@@ -180,20 +168,9 @@ impl Drop for RocksLog {
 /// Removes an incomplete last write, which a power failure can leave. Any other damage is an error.
 fn truncate_torn_write(dir: &Path) -> Result<(), LogError> {
     let failed = |error: std::io::Error| LogError::Open(format!("{}: {error}", dir.display()));
-    if !dir.join("CURRENT").exists() && has_content(dir).map_err(failed)? {
-        // RocksDB would create a new database next to the existing tables.
-        return Err(LogError::Lost { dir: dir.to_owned(), reason: "CURRENT is missing".into() });
-    }
-    if lacks_write_ahead_log(dir).map_err(failed)? {
-        return Err(LogError::Lost { dir: dir.to_owned(), reason: "its write-ahead log is missing".into() });
-    }
-    if let Some(reason) = damage_in_manifest(dir).map_err(failed)? {
-        return Err(LogError::Lost { dir: dir.to_owned(), reason });
-    }
-
-    match inspect(dir).map_err(failed)? {
-        Tail::Whole => Ok(()),
-        Tail::Torn(cut) => {
+    match inspect_files(dir).map_err(failed)? {
+        Files::Sound => Ok(()),
+        Files::Torn(cut) => {
             cut.apply().map_err(failed)?;
             let file = cut.file.display();
             let end = cut.end;
@@ -201,34 +178,8 @@ fn truncate_torn_write(dir: &Path) -> Result<(), LogError> {
             tracing::warn!(%file, end, removed, "removed an incomplete last log write, which was never acknowledged");
             Ok(())
         }
-        Tail::Damaged { file, at } => Err(LogError::Lost { dir: dir.to_owned(), reason: damaged_at(&file, at) }),
+        Files::Damaged(reason) => Err(LogError::Lost { dir: dir.to_owned(), reason }),
     }
-}
-
-/// Whether the write-ahead log is missing although there are tables. RocksDB always creates a new one before it deletes
-/// the old one, but would treat a missing one as empty.
-pub(super) fn lacks_write_ahead_log(dir: &Path) -> std::io::Result<bool> {
-    let mut tables = false;
-    for entry in std::fs::read_dir(dir)? {
-        let name = entry?.file_name().into_encoded_bytes();
-        if name.ends_with(b".log") {
-            return Ok(false);
-        }
-        tables |= name.ends_with(b".sst");
-    }
-    Ok(tables)
-}
-
-/// Whether a directory has any rows of a log. An interrupted first start leaves none.
-fn has_content(dir: &Path) -> std::io::Result<bool> {
-    for entry in std::fs::read_dir(dir)? {
-        let entry = entry?;
-        let name = entry.file_name().into_encoded_bytes();
-        if name.ends_with(b".sst") || (name.ends_with(b".log") && entry.metadata()?.len() > 0) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// Builds the view of a log from its first and last entry, and from the rows that are not entries.
@@ -255,22 +206,16 @@ fn load(db: &DB) -> Result<LogView, LogError> {
 
     view.vote = row(VOTE)?.map(Bytes::from);
     view.committed = row(COMMITTED)?.map(Bytes::from);
+
+    let copy = vote::read(db.path()).map_err(|error| LogError::Open(format!("{}: {error}", db.path().display())))?;
+    if view.vote.is_none() && matches!(copy, vote::VoteCopy::Vote(Some(_))) {
+        return Err(LogError::Damaged { what: "the vote in the log".into(), reason: "it is missing".into() });
+    }
     Ok(view)
 }
 
 pub(crate) fn read_outline(db: &DB) -> Result<LogOutline, LogError> {
     Ok(load(db)?.outline())
-}
-
-fn read_marker(dir: &Path) -> std::io::Result<Option<String>> {
-    let reverted = files::read_optional(&dir.join(REVERTED))?;
-    let marker = files::read_optional(&dir.join(MARKER))?.or(reverted);
-    Ok(marker.map(|text| String::from_utf8_lossy(&text).into_owned()))
-}
-
-/// Why a log is damaged, if the replica marked it.
-pub(crate) fn damage_marker(dir: &Path) -> Option<String> {
-    read_marker(dir).ok().flatten()
 }
 
 /// Reads every entry of a log and returns their number.

@@ -7,27 +7,22 @@
 //! recovered, and why that is safe.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytes::Bytes;
-use rocksdb::{DB, Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions};
+use quilt_durable::Durable;
+use rocksdb::{DB, Direction, IteratorMode, ReadOptions, WriteBatch};
 
+use super::directory::{Files, REVERTED, SET_ASIDE, inspect_files, log_of, stage};
 use super::record::{
     ENTRIES_END, LOST, PURGED, VOTE, decode_entry, decode_loss, decode_purge, encode_loss, encode_purge, entry_index,
     entry_key,
 };
-use super::rocks::{REVERTED, lacks_write_ahead_log};
-use super::torn::{Tail, damage_in_manifest, inspect};
 use super::vote::{VoteCopy, VoteFile, read};
+use super::writer::Synced;
 use super::{LogError, LogPosition, Loss};
 use crate::db::{self, Memory, marks};
 use crate::files;
-
-/// Directory in which the new log is built.
-const NEW: &str = "log.new";
-
-/// Directory that keeps the last damaged log for investigation.
-const SET_ASIDE: &str = "damaged-log";
 
 /// File that marks a log as the replacement of a reverted log: one that ended before entries that the replica had
 /// acknowledged.
@@ -35,26 +30,6 @@ const AFTER_REVERT: &str = "AFTER_REVERT";
 
 /// Bytes copied as one batch.
 const BATCH_BYTES: usize = 1 << 20;
-
-fn log_of(home: &Path) -> PathBuf {
-    home.join("log")
-}
-
-/// Finishes a recovery that a crash interrupted: moves a complete new log into place, or deletes an incomplete one.
-pub(crate) fn finish(home: &Path) -> io::Result<()> {
-    let log = log_of(home);
-    let new = home.join(NEW);
-    if !new.exists() {
-        return Ok(());
-    }
-
-    // The damaged log is moved away only after the new one is complete.
-    if !log.exists() && home.join(SET_ASIDE).exists() {
-        std::fs::rename(new, log)?;
-        return files::sync_dir(home);
-    }
-    files::remove_dir(&new)
-}
 
 /// Whether the current log has replaced a reverted one. See [`AFTER_REVERT`].
 pub(crate) fn was_reverted(home: &Path) -> bool {
@@ -77,7 +52,6 @@ struct Salvaged {
 /// The vote is lost as well, so nothing can be recovered; or a file cannot be read or written.
 pub(crate) fn salvage(home: &Path, memory: &Memory, reason: &str) -> Result<(), LogError> {
     let log = log_of(home);
-    let new = home.join(NEW);
     let aside = home.join(SET_ASIDE);
     let failed = |error: io::Error| LogError::Open(format!("{}: {error}", log.display()));
 
@@ -93,25 +67,27 @@ pub(crate) fn salvage(home: &Path, memory: &Memory, reason: &str) -> Result<(), 
         },
     };
 
-    files::remove_dir(&new).map_err(failed)?;
-    files::create_dir(&new).map_err(failed)?;
-    build(&new, memory, &salvaged, db.as_ref())?;
+    let new = stage(home).map_err(failed)?;
+    build(new.path(), memory, &salvaged, db.as_ref())?;
     drop(db);
     if log.join(REVERTED).exists() {
-        files::replace(&new.join(AFTER_REVERT), reason.as_bytes()).map_err(failed)?;
+        files::replace(&new.path().join(AFTER_REVERT), reason.as_bytes()).map_err(failed)?;
     }
 
-    files::remove_dir(&aside).map_err(failed)?;
-    std::fs::rename(&log, &aside).map_err(failed)?;
-    files::sync_dir(home).map_err(failed)?;
-    std::fs::rename(&new, &log).map_err(failed)?;
-    files::sync_dir(home).map_err(failed)?;
+    set_aside(&log, &aside, new.sync().map_err(failed)?).map_err(failed)?;
+    new.publish(&log).map_err(failed)?;
 
     let kept_from = salvaged.first;
     let lost = salvaged.loss;
     let dir = aside.display();
     tracing::warn!(reason, ?lost, ?kept_from, %dir, "the damaged log was set aside; the directory can be deleted");
     Ok(())
+}
+
+/// Moves the damaged log to `aside`. From then on, a start takes its replacement for complete.
+fn set_aside(log: &Path, aside: &Path, _replacement: Durable) -> io::Result<()> {
+    files::remove_dir(aside)?;
+    quilt_durable::rename(log, aside)
 }
 
 /// Whether a log can be recovered, which needs one intact copy of its vote. Changes nothing.
@@ -123,10 +99,7 @@ pub(crate) fn is_salvageable(log: &Path) -> io::Result<bool> {
 /// Opens the database if its write-ahead log and its list of tables are intact. Otherwise returns `None`, because it is
 /// unknown which entries exist.
 fn open_if_listed(log: &Path) -> io::Result<Option<DB>> {
-    if !log.join("CURRENT").exists() || lacks_write_ahead_log(log)? || damage_in_manifest(log)?.is_some() {
-        return Ok(None);
-    }
-    if let Tail::Damaged { .. } = inspect(log)? {
+    if let Files::Damaged(_) = inspect_files(log)? {
         return Ok(None);
     }
     Ok(db::open_log_read_only(log).ok())
@@ -204,7 +177,7 @@ fn uncached() -> ReadOptions {
     options
 }
 
-/// Writes the new log, which is durable when this returns.
+/// Writes the new log, and syncs its files.
 fn build(dir: &Path, memory: &Memory, salvaged: &Salvaged, old: Option<&DB>) -> Result<(), LogError> {
     let failed = |error: rocksdb::Error| LogError::Open(format!("{}: {error}", dir.display()));
     let io_failed = |error: io::Error| LogError::Open(format!("{}: {error}", dir.display()));
@@ -246,10 +219,6 @@ fn build(dir: &Path, memory: &Memory, salvaged: &Salvaged, old: Option<&DB>) -> 
         batch.put_cf(marks, PURGED, encode_purge(position, offset));
     }
 
-    let mut options = WriteOptions::default();
-    options.set_sync(true);
-    db.write_opt(batch, &options).map_err(failed)?;
-    drop(VoteFile::open(dir, salvaged.vote.as_deref()).map_err(io_failed)?);
-    drop(db);
-    files::sync_dir(dir).map_err(io_failed)
+    Synced::write(&db, batch).map_err(failed)?;
+    VoteFile::open(dir, salvaged.vote.as_deref()).map(drop).map_err(io_failed)
 }

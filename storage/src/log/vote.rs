@@ -38,6 +38,10 @@ pub(super) enum VoteCopy {
     Vote(Option<Bytes>),
 }
 
+pub(super) fn has_file(log: &Path) -> bool {
+    log.join(NAME).exists()
+}
+
 /// Reads the vote file in the directory of a log.
 pub(super) fn read(log: &Path) -> io::Result<VoteCopy> {
     let content = files::read_optional(&log.join(NAME))?;

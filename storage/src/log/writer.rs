@@ -111,6 +111,18 @@ pub(super) enum Sync {
     NotNeeded,
 }
 
+/// Proof that a batch is durable.
+pub(super) struct Synced(());
+
+impl Synced {
+    pub(super) fn write(db: &DB, batch: WriteBatch) -> Result<Self, rocksdb::Error> {
+        let mut options = WriteOptions::default();
+        options.set_sync(true);
+        db.write_opt(batch, &options)?;
+        Ok(Self(()))
+    }
+}
+
 impl Writer {
     pub(super) fn new(db: Arc<DB>, vote: VoteFile) -> Self {
         Self { db, vote, extender: Extender::new(), scratch: Vec::new(), deleted_offset: 0 }
@@ -126,12 +138,8 @@ impl Writer {
         // Of several committed positions in the group, only the last is written.
         let mut committed = None;
         let mut voted = None;
-        let mut sync = Sync::NotNeeded;
         let mut purged = None;
         for write in group {
-            if write.change.must_sync() {
-                sync = Sync::Done;
-            }
             match &write.change {
                 Change::Append(entries) => {
                     for placed in entries {
@@ -163,10 +171,14 @@ impl Writer {
             batch.put_cf(marks, COMMITTED, mark);
         }
 
-        let mut options = WriteOptions::default();
-        options.set_sync(sync == Sync::Done);
         let batch_bytes = batch.size_in_bytes();
-        self.db.write_opt(batch, &options).map_err(WriteError::Database)?;
+        if !group.iter().any(|write| write.change.must_sync()) {
+            self.db.write(batch).map_err(WriteError::Database)?;
+            self.extender.note_batch(self.db.path(), batch_bytes);
+            return Ok(Sync::NotNeeded);
+        }
+
+        let synced = Synced::write(&self.db, batch).map_err(WriteError::Database)?;
         self.extender.note_batch(self.db.path(), batch_bytes);
 
         // The vote file is written after the database and before the completions. If a crash separates the two writes,
@@ -176,14 +188,15 @@ impl Writer {
         }
 
         if let Some((index, end_offset)) = purged {
-            self.delete_files(index, end_offset);
+            self.delete_files(index, end_offset, synced);
         }
-        Ok(sync)
+        Ok(Sync::Done)
     }
 
     /// Frees the space of purged entries by deleting the tables that contain only purged entries. After an error, the
-    /// next deletion also covers these tables.
-    fn delete_files(&mut self, index: u64, end_offset: u64) {
+    /// next deletion also covers these tables. RocksDB makes the deletion durable at once, so the purged position has to
+    /// be synced before.
+    fn delete_files(&mut self, index: u64, end_offset: u64, _position: Synced) {
         if end_offset - self.deleted_offset.min(end_offset) < DELETE_FILES_BYTES {
             return;
         }

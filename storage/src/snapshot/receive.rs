@@ -13,15 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quilt_durable::Durable;
 use quilt_proto::FeatureLevel;
 use quilt_state::StoreError;
 use quilt_state::audit::audit;
 use rocksdb::DB;
 
-use super::{
-    DATA, Manifest, ManifestFile, Shared, Snapshot, SnapshotError, Snapshots, UNFINISHED, io_error, raise_level,
-    snapshots_dir, staging,
-};
+use super::{DATA, Manifest, ManifestFile, Shared, Snapshot, SnapshotError, Snapshots, io_error, raise_level, staging};
 use crate::damage::DamageMarker;
 use crate::db::{self, Presence};
 use crate::state::RocksStore;
@@ -126,10 +124,10 @@ impl Shared {
         // that cannot read the new state refuses the directory.
         raise_level(&self.home, level)?;
         // From here on, a restart opens the new state.
-        home::point_to_state(&self.home, name).map_err(io_error(dir))?;
+        let switched = home::point_to_state(&self.home, name).map_err(io_error(dir))?;
         self.store.damage_marker().clear().map_err(io_error(dir))?;
         *self.missing.lock() = None;
-        delete_replaced_state(self.store.swap(db));
+        delete_replaced_state(self.store.swap(db), switched);
         Ok(())
     }
 }
@@ -297,12 +295,10 @@ impl SnapshotReceiver {
     }
 
     fn keep_as_snapshot(&self) -> Result<Arc<Snapshot>, SnapshotError> {
-        let unfinished = snapshots_dir(&self.snapshots.shared().home).join(format!("received{UNFINISHED}"));
-        files::remove_dir(&unfinished).map_err(io_error(&unfinished))?;
-        files::create_dir(&unfinished).map_err(io_error(&unfinished))?;
-        let data = unfinished.join(DATA);
+        let unfinished = self.snapshots.stage("received")?;
+        let data = unfinished.path().join(DATA);
         StagedState { manifest: &self.manifest, dir: &data }.place_files(|file| self.staged(file))?;
-        self.snapshots.keep(self.manifest.clone(), &unfinished)
+        self.snapshots.keep(self.manifest.clone(), unfinished)
     }
 
     /// Locks the staging directory. Fails if a newer transfer owns it.
@@ -343,7 +339,7 @@ const READER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Closes and deletes a replaced state after its last reader has finished. If that takes too long, the next start
 /// deletes it.
-fn delete_replaced_state(mut old: Arc<DB>) {
+fn delete_replaced_state(mut old: Arc<DB>, _replacement: Durable) {
     let path = old.path().to_owned();
     old.cancel_all_background_work(true);
 

@@ -169,7 +169,8 @@ impl Backup {
         let temporary = std::env::temp_dir();
         let beside = if self.bucket.is_some() { Some(Path::new(".")) } else { self.path.parent() };
         let parents = preferred.into_iter().chain(beside).chain([temporary.as_path()]);
-        let mut places = parents.map(|parent| parent.join(format!(".quiltd-unpacked-{}", uuid::Uuid::new_v4())));
+        let mut places =
+            parents.map(|parent| parent.join(format!("{}{}", directory::UNPACKED_PREFIX, uuid::Uuid::new_v4())));
         let created = places.find(|place| std::fs::DirBuilder::new().mode(0o700).create(place).is_ok());
         created.with_context(|| format!("cannot create a directory next to the backup or in '{}'", temporary.display()))
     }

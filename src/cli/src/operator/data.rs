@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Subcommand;
-use quilt_host::exit::{Failure, hinted};
+use quilt_host::exit::{self, Failure, hinted};
+use quilt_host::identity::owner::Owner;
+use quilt_host::identity::root_key;
 use quilt_host::output;
 use quilt_storage::{Home, HomeError, Identity, Remedy};
 
@@ -65,7 +67,11 @@ fn check(data_dir: &Path) -> anyhow::Result<()> {
         other => other.into(),
     })?;
 
-    let report = quilt_storage::check(data_dir).context("the data directory cannot be checked")?;
+    let mut report = quilt_storage::check(data_dir).context("the data directory cannot be checked")?;
+    if let Err(error) = check_keys(data_dir) {
+        report.add(format!("keys: {}", exit::first_line(&error)), Remedy::Correct);
+    }
+
     output::line(&format!(
         "read {} log entries and {} state rows; applied up to log entry {}",
         report.log_entries, report.state_rows, report.applied_index
@@ -86,12 +92,27 @@ fn check(data_dir: &Path) -> anyhow::Result<()> {
     }
 }
 
+/// Reads the keys and certificates as a start does.
+fn check_keys(data_dir: &Path) -> anyhow::Result<()> {
+    // The keys of an interrupted restore or join are not in place yet. The next start sees to that.
+    if quilt_storage::has_unfinished_restore(data_dir) || Owner::read(data_dir, true)?.is_none() {
+        return Ok(());
+    }
+
+    root_key::check_identity(data_dir)?;
+    quilt_host::identity::read(data_dir)?.peer_identity().map(drop)
+}
+
 /// Returns the advice on what to do about corruption, as in `docs/operate/recovery.md`.
 const fn advice(remedy: Remedy) -> &'static str {
     match remedy {
         Remedy::Start => {
             "start the replica: it sets the corrupt data aside and repairs itself from a local snapshot or from a peer; \
              if it has neither, restore it from a backup"
+        }
+        Remedy::Correct => {
+            "a start refuses this directory: correct the mode that is named above, or put back bootstrap.json, root.key \
+             and tls/ of this replica"
         }
         Remedy::ChooseHistory => {
             "keep this directory: it has acknowledged writes that the others lack; see 'A data directory was reverted' \

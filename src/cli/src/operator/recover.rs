@@ -268,7 +268,7 @@ fn apply(plan: &Plan, replica: &TargetReplica, confirm: Confirm) -> anyhow::Resu
     let contents = backup.contents(&key, None)?;
     let epoch = EpochName::for_backup(restore::wall_us(), &backup.manifest);
     restore::ReplicaRestore { backup: &backup, contents: &contents, key: &key, data_dir: dir, id, voters, epoch }
-        .apply()
+        .apply(|_| Ok(()))
 }
 
 fn print_result(result: &Value) {

@@ -18,7 +18,7 @@ use quilt_host::identity::names::Wanted;
 use quilt_host::identity::owner::Owner;
 use quilt_host::identity::renewal::{self, Source};
 use quilt_host::identity::root_key::KeyFile;
-use quilt_host::tls::files::ReplicaFiles;
+use quilt_host::tls::files::{self, ReplicaFiles};
 use quilt_host::tls::validity;
 use quilt_host::{identity, output};
 use quilt_kube_api::control_plane::{Roster, Standing};
@@ -165,8 +165,9 @@ impl ReplicaRestore<'_> {
         })
     }
 
-    /// Replaces the data, and returns a summary.
-    pub(super) fn apply(&self) -> anyhow::Result<Value> {
+    /// Replaces the data, and returns a summary. `add_files` writes what has to take effect together with the data
+    /// into the directory that it is given.
+    pub(super) fn apply(&self, add_files: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<Value> {
         // When restoring a single replica, drop the former members from the stored list of replicas, so that new
         // replicas can join at their addresses.
         let mut former: Vec<u64> = Vec::new();
@@ -178,11 +179,13 @@ impl ReplicaRestore<'_> {
             quilt_kube_api::authn::spent_by_restore(key) || Roster::id_of(key).is_some_and(|id| former.contains(&id))
         };
 
-        let done =
+        let staged =
             quilt_raft::restore(&self.backup.plain_file(), self.data_dir, &self.new_epoch(&forget)).map_err(refusal)?;
         if self.contents.is_key_checked {
-            Home::name_root_key(self.data_dir, &self.key.fingerprint())?;
+            Home::name_root_key(staged.path(), &self.key.fingerprint())?;
         }
+        add_files(staged.path())?;
+        let done = staged.commit()?;
 
         let aside = quilt_storage::previous_data_dir(self.data_dir, self.epoch.number);
         let mut summary = self.summary();
@@ -202,6 +205,10 @@ impl Restore {
             output::note(&format!("the newest is '{}'", backup.path.display()));
         }
         output::note(&format!("backup: {}", backup.describe()));
+
+        if !self.dry_run {
+            quilt_storage::finish_restore(dir).map_err(|error| refusal(error.into()))?;
+        }
 
         // `existing` is the replica's ID for a restore in place, and `None` for an empty directory.
         let has_keys = ReplicaFiles::new(dir).bootstrap().exists();
@@ -246,27 +253,30 @@ impl Restore {
             return self.output.show(&plan.summary(), print_plan);
         }
 
-        let summary = plan.apply()?;
-        self.mark_rehearsal()?;
+        let summary = plan.apply(|staged| {
+            // The file marks a trial restore, which only reads the backup bucket.
+            if self.rehearsal {
+                files::write_private(&staged.join(REHEARSAL_FILE), b"")?;
+            }
+            if existing.is_some() {
+                return Ok(());
+            }
+
+            let is_provisional = self.target.initial_cluster.is_empty() && self.addresses.peer_advertise.is_none();
+            let membership = Membership { replica: id.0, address: address.clone(), is_provisional };
+            self.addresses.write_environment(dir, staged, Some(id))?;
+            new_directory::write(staged, &backup, &contents, &key, &self.addresses, membership)
+        })?;
+        if !self.rehearsal {
+            end_rehearsal(dir)?;
+        }
         if existing.is_some() {
             self.update_directory(&plan, &address)?;
-        } else {
-            let is_provisional = self.target.initial_cluster.is_empty() && self.addresses.peer_advertise.is_none();
-            let membership = Membership { replica: id.0, address, is_provisional };
-            new_directory::write(dir, &backup, &contents, &key, &self.addresses, membership)?;
         }
 
         self.output.show(&summary, print_result)?;
         self.print_next_steps(&plan);
         Ok(())
-    }
-
-    /// Creates the file that marks a *rehearsal* (a trial restore, which only reads the backup bucket), or removes one
-    /// that an earlier restore has left.
-    fn mark_rehearsal(&self) -> anyhow::Result<()> {
-        let file = self.target.data_dir.join(REHEARSAL_FILE);
-        let marked = if self.rehearsal { durable::replace(&file, b"") } else { durable::remove_optional(&file) };
-        marked.with_context(|| format!("cannot change '{}'", file.display()))
     }
 
     /// Asks for confirmation, and returns the root key and the ID of the replica in the directory.
@@ -307,7 +317,7 @@ impl Restore {
             });
         }
 
-        self.addresses.write_environment(plan.data_dir, None)
+        self.addresses.write_environment(plan.data_dir, plan.data_dir, None)
     }
 
     fn print_next_steps(&self, plan: &ReplicaRestore<'_>) {
@@ -328,6 +338,13 @@ impl Restore {
             ));
         }
     }
+}
+
+/// Removes the mark that an earlier trial restore may have left.
+fn end_rehearsal(data_dir: &Path) -> anyhow::Result<()> {
+    let file = data_dir.join(REHEARSAL_FILE);
+    let removed = durable::remove_optional(&file).and_then(|()| durable::sync_dir(data_dir));
+    removed.with_context(|| format!("cannot remove '{}'", file.display()))
 }
 
 /// A field of a summary as text.

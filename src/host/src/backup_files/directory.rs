@@ -21,6 +21,27 @@ use crate::tls::files;
 const SYNC_BYTES: u64 = 1 << 20;
 /// The file name of a backup until it is verified.
 const UNVERIFIED: &str = "unverified";
+/// The beginning of the names of the directories in which commands unpack a backup.
+pub const UNPACKED_PREFIX: &str = ".quiltd-unpacked-";
+
+/// Removes the unfinished and the unpacked backups that a crash has left in a directory.
+pub fn remove_leftovers(dir: &Path) -> io::Result<()> {
+    if !dir.exists() {
+        return Ok(());
+    }
+
+    let unverified = dir.join(UNVERIFIED);
+    quilt_durable::remove_optional(&quilt_durable::temporary_path(&unverified))?;
+    quilt_durable::remove_optional(&unverified)?;
+
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_name().as_encoded_bytes().starts_with(UNPACKED_PREFIX.as_bytes()) {
+            quilt_durable::remove_dir(&entry.path())?;
+        }
+    }
+    Ok(())
+}
 
 /// Lists the backups in a directory, the oldest first.
 pub fn list(dir: &Path) -> anyhow::Result<Vec<StoredBackup>> {
@@ -69,8 +90,6 @@ pub fn write(dir: &Path, name: &str, content: &Content, pace: &Pace) -> anyhow::
     let (length, source) = content.read();
 
     let attempt = || {
-        // Remove a file that a crash has left.
-        quilt_durable::remove_optional(&unverified)?;
         quilt_durable::replace_with(&unverified, PRIVATE, Survives::HostCrash, |file| {
             copy(dir, length, pace.limit(source), file)
         })?;

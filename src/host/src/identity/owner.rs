@@ -117,6 +117,17 @@ impl Owner {
     }
 }
 
+/// Prepares a directory for a start after an interrupted restore. A restore that has taken effect is finished. If it
+/// has not, and the directory has no replica, the start is refused: it would create a new, empty control plane.
+pub fn settle_restore(data_dir: &Path) -> anyhow::Result<()> {
+    quilt_storage::finish_restore(data_dir)?;
+    if quilt_storage::has_unfinished_restore(data_dir) && Home::identity_of(data_dir)?.is_none() {
+        let error = format!("the restore into directory '{}' is not finished", data_dir.display());
+        return Err(Failure::Refused(error)).hint("run quiltd backup restore again, or empty the directory");
+    }
+    Ok(())
+}
+
 /// Returns the error for a directory that has data without keys, or an unfinished join. Bootstrapping a new control
 /// plane there would hide the problem.
 fn explain_missing_keys(data_dir: &Path, stored: &quilt_storage::Identity, has_data: bool) -> anyhow::Error {
@@ -138,7 +149,8 @@ fn explain_missing_keys(data_dir: &Path, stored: &quilt_storage::Identity, has_d
 /// their parent is easily passed by mistake.
 fn refuse_parent_of_replicas(data_dir: &Path) -> anyhow::Result<()> {
     let Ok(entries) = std::fs::read_dir(data_dir) else { return Ok(()) };
-    let mut paths = entries.filter_map(Result::ok).map(|entry| entry.path());
+    let entries = entries.filter_map(Result::ok).filter(|entry| entry.file_name() != quilt_storage::RESTORING);
+    let mut paths = entries.map(|entry| entry.path());
     match paths.find(|path| ReplicaFiles::new(path).bootstrap().exists()) {
         None => Ok(()),
         Some(replica) => Err(Failure::Refused(format!(

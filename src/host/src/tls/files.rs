@@ -88,9 +88,9 @@ impl ReplicaFiles {
     }
 }
 
-/// Creates a directory and its parents, accessible only to the owner.
+/// Creates a directory and its parents, accessible only to the owner, durable when it returns.
 pub fn private_dir(path: &Path) -> anyhow::Result<()> {
-    quilt_durable::private_directory(path).with_context(|| format!("cannot create directory '{}'", path.display()))
+    quilt_durable::durable_directory(path).with_context(|| format!("cannot create directory '{}'", path.display()))
 }
 
 /// Writes a file atomically with mode 0600, durable when it returns.

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use parking_lot::Mutex;
 use quilt_api_types::backups::{BackupList, BackupStatus, Prune, StoredBackup};
-use quilt_host::backup_files::catalog;
+use quilt_host::backup_files::{catalog, directory};
 use quilt_kube_api::control_plane::{KeyMatch, Roster, RosterError};
 use quilt_kube_api::{Api, RootKey, seal};
 use quilt_raft::{Consistency, Leadership, View, until_next_check};
@@ -60,6 +60,11 @@ impl Backups {
     pub(crate) fn new(api: &Arc<Api>, home: &Home) -> Arc<Self> {
         let dir = home.dir().join("backups");
         unpacked::remove_scratch(&dir);
+        for place in [home.dir(), &dir] {
+            if let Err(error) = directory::remove_leftovers(place) {
+                tracing::warn!(%error, dir = %place.display(), "cannot remove what an interrupted backup has left");
+            }
+        }
 
         Arc::new(Self {
             api: Arc::clone(api),
