@@ -9,7 +9,7 @@ use libc::{c_char, c_int, c_void, iovec, mode_t, off_t, size_t, ssize_t};
 
 use crate::control::{self, Slot, count, word};
 use crate::layout::{UNLIMITED, Word};
-use crate::{hang, real};
+use crate::{hang, real, steps};
 
 /// Sets `errno`, and returns the C library's value for a failure.
 fn fail(error: c_int) -> c_int {
@@ -23,6 +23,13 @@ const fn has_mode(flags: c_int) -> bool {
     flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE
 }
 
+fn opened(path: *const c_char, flags: c_int, descriptor: c_int) {
+    control::opened(path, flags, descriptor);
+    if descriptor >= 0 && flags & (libc::O_CREAT | libc::O_TRUNC) != 0 {
+        steps::report("create", descriptor, c"");
+    }
+}
+
 /// Replaces a function that opens a file.
 macro_rules! opens {
     ($($name:ident;)*) => {$(
@@ -34,7 +41,7 @@ macro_rules! opens {
             let mode = if has_mode(flags) { unsafe { rest.next_arg::<mode_t>() } } else { 0 };
             // SAFETY: the caller's arguments are passed on unchanged.
             let descriptor = unsafe { real::$name(path, flags, mode) };
-            control::opened(path, flags, descriptor);
+            opened(path, flags, descriptor);
             descriptor
         }
     )*};
@@ -55,7 +62,7 @@ macro_rules! opens_at {
             let mode = if has_mode(flags) { unsafe { rest.next_arg::<mode_t>() } } else { 0 };
             // SAFETY: the caller's arguments are passed on unchanged.
             let descriptor = unsafe { real::$name(directory, path, flags, mode) };
-            control::opened(path, flags, descriptor);
+            opened(path, flags, descriptor);
             descriptor
         }
     )*};
@@ -118,14 +125,14 @@ fn fails() -> bool {
 /// The caller must meet the requirements of the C library's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn fsync(file: c_int) -> c_int {
-    sync(file, real::fsync)
+    steps::sync(file, || sync(file, real::fsync))
 }
 
 /// # Safety
 /// The caller must meet the requirements of the C library's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn fdatasync(file: c_int) -> c_int {
-    sync(file, real::fdatasync)
+    steps::sync(file, || sync(file, real::fdatasync))
 }
 
 /// # Safety
@@ -218,6 +225,9 @@ macro_rules! truncates {
             let done = unsafe { real::$name(file, length) };
             if done == 0 && let (Some((slot, _)), Ok(length)) = (control::file(file), u64::try_from(length)) {
                 Slot::cut(slot, length);
+            }
+            if done == 0 {
+                steps::report("truncate", file, c"");
             }
             done
         }

@@ -7,9 +7,10 @@
 //! a lock, since it runs inside any call of any thread.
 //!
 //! Directory entries are not modelled: a new or renamed file survives a power cut even if its directory was not synced.
+//! For power cuts on a real file system, `steps` stops the replica after each step that changes the disk.
 //!
-//! Read `layout` (the control file) first, then `control`, and then the replaced functions in `disk`, `hang` and
-//! `time`.
+//! Read `layout` (the control file) first, then `control`, and then the replaced functions in `disk`, `hang`, `steps`
+//! and `time`.
 #![allow(
     unsafe_code,
     reason = "functions of the C library are replaced and called through raw pointers; nothing else can do that"
@@ -20,4 +21,5 @@ mod disk;
 mod hang;
 mod layout;
 mod real;
+mod steps;
 mod time;

@@ -67,6 +67,14 @@ real! {
     ftruncate64(file: c_int, length: off_t) -> c_int;
     fallocate(file: c_int, mode: c_int, at: off_t, length: off_t) -> c_int;
     fallocate64(file: c_int, mode: c_int, at: off_t, length: off_t) -> c_int;
+    mkdir(path: *const c_char, mode: mode_t) -> c_int;
+    rename(from: *const c_char, to: *const c_char) -> c_int;
+    renameat(from_directory: c_int, from: *const c_char, directory: c_int, to: *const c_char) -> c_int;
+    link(from: *const c_char, to: *const c_char) -> c_int;
+    linkat(from_directory: c_int, from: *const c_char, directory: c_int, to: *const c_char, flags: c_int) -> c_int;
+    unlink(path: *const c_char) -> c_int;
+    unlinkat(directory: c_int, path: *const c_char, flags: c_int) -> c_int;
+    rmdir(path: *const c_char) -> c_int;
     statvfs(path: *const c_char, to: *mut libc::statvfs) -> c_int;
     clock_gettime(clock: libc::clockid_t, to: *mut timespec) -> c_int;
     gettimeofday(to: *mut timeval, zone: *mut c_void) -> c_int;

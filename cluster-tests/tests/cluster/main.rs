@@ -38,6 +38,7 @@ mod oracle;
 mod packages;
 mod placements;
 mod port_forward;
+mod power_cut;
 mod projects;
 mod provider;
 mod proxy;
