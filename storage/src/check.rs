@@ -72,6 +72,10 @@ pub fn check(dir: &Path) -> Result<Report, HomeError> {
         report.add(error.to_string(), Remedy::Correct);
     }
 
+    if let Some(reason) = home::find_lost_log(&holder_of("log")).map_err(io_error(dir))? {
+        report.add(format!("the directory is incomplete: {reason}"), Remedy::Replace);
+    }
+
     let log_dir = directory::locate(&holder_of("log"));
     let log = check_log(&log_dir, &mut report).map_err(io_error(&log_dir))?;
 

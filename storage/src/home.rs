@@ -40,7 +40,7 @@ use crate::db::{self, Memory, Presence};
 use crate::format::{self, FormatError, Identity, IdentityFile};
 use crate::log::directory::{log_of, read_marker};
 use crate::log::{self, LogEngine, LogError, RocksLog, damage_in_manifest};
-use crate::snapshot::{SnapshotError, Snapshots, io_error};
+use crate::snapshot::{MEMBERS, SnapshotError, Snapshots, io_error};
 use crate::state::{RocksStore, failed};
 use crate::{files, restore};
 
@@ -133,6 +133,10 @@ impl Home {
             }
         };
 
+        if let Some(reason) = find_lost_log(dir).map_err(io_error(&log_dir))? {
+            return Err(HomeError::Damaged { dir: dir.into(), reason });
+        }
+
         // The log is created after `state/CURRENT`. So without both, this is a first start, or one that was
         // interrupted.
         if !log_dir.exists() && !pointer(dir).exists() {
@@ -179,6 +183,24 @@ impl Home {
         }
 
         Ok(Self { log, state, snapshots, dir: dir.to_owned(), stored, _lock: lock })
+    }
+
+    /// Opens a copy of the state with an empty log, which can be changed without a change of this replica. The copy
+    /// shares the tables of the state. The next start or restore deletes it.
+    ///
+    /// # Errors
+    /// The state is damaged, or a file cannot be written.
+    pub fn copy_state(&self) -> Result<Self, HomeError> {
+        let dir = self.dir.join(restore::RESTORING);
+        files::remove_dir(&dir).map_err(io_error(&dir))?;
+        Self::prepare(&dir, self.identity().clone(), self.epoch())?;
+        let copy = Self::open(&dir, self.identity().clone())?;
+
+        match self.snapshots.build() {
+            Err(SnapshotError::Empty) => {}
+            built => copy.snapshots.install_own(&*built?)?,
+        }
+        Ok(copy)
     }
 
     /// Prepares an empty directory for a new replica of a control plane that is in `epoch`. Does nothing if the
@@ -312,6 +334,12 @@ pub(crate) fn lock(dir: &Path) -> Result<File, HomeError> {
         Err(TryLockError::WouldBlock) => Err(HomeError::InUse(dir.into())),
         Err(TryLockError::Error(source)) => Err(io_error(&path)(source).into()),
     }
+}
+
+/// Says why a directory without a log is not a new one: its replica has been a member, so it has lost its vote.
+pub(crate) fn find_lost_log(dir: &Path) -> io::Result<Option<String>> {
+    let is_lost = dir.join(MEMBERS).exists() && log::directory::is_unborn(&log::directory::locate(dir))?;
+    Ok(is_lost.then(|| "the replica has run before, but its log is missing".to_owned()))
 }
 
 /// Refuses a directory that other users can access.

@@ -9,6 +9,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -148,7 +149,7 @@ pub fn restore(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Resul
 /// # Errors
 /// The directory is in use, or a file cannot be moved.
 pub fn finish(dir: &Path) -> Result<(), HomeError> {
-    if !dir.join(DONE).exists() {
+    if !is_pending(dir) {
         return Ok(());
     }
 
@@ -156,17 +157,21 @@ pub fn finish(dir: &Path) -> Result<(), HomeError> {
     move_into_place(dir)
 }
 
-/// Whether a restore was interrupted, before or after it took effect.
+/// Whether a restore has taken effect, and not all of its files are in place yet.
 #[must_use]
-pub fn is_unfinished(dir: &Path) -> bool {
-    dir.join(RESTORING).exists() || dir.join(DONE).exists()
+pub fn is_pending(dir: &Path) -> bool {
+    dir.join(DONE).exists()
 }
 
 /// Finishes or deletes an interrupted restore in a locked directory.
 pub(crate) fn settle(dir: &Path) -> Result<(), HomeError> {
-    move_into_place(dir)?;
+    // The files may belong to root. They only take space.
     let abandoned = dir.join(RESTORING);
-    Ok(files::remove_dir(&abandoned).map_err(io_error(&abandoned))?)
+    if let Err(error) = files::remove_dir(&abandoned) {
+        tracing::warn!(%error, dir = %abandoned.display(), "cannot delete what an interrupted restore has left");
+    }
+
+    move_into_place(dir)
 }
 
 /// Returns the directory from which the next start takes the file or directory `name`.
@@ -258,7 +263,12 @@ fn set_aside(dir: &Path, aside: &Path) -> io::Result<()> {
         while kept.exists() {
             kept.add_extension("again");
         }
-        quilt_durable::durable_directory(aside)?;
+        if !aside.exists() {
+            // The replica may have to go on with a restore that root has begun.
+            let owner = std::fs::metadata(dir)?.uid();
+            quilt_durable::durable_directory(aside)?;
+            drop(std::os::unix::fs::lchown(aside, Some(owner), None));
+        }
         quilt_durable::rename(&old, &kept)?;
     }
     Ok(())

@@ -41,7 +41,7 @@ use crate::state::{RocksStore, row};
 /// File of a snapshot that lists its other files.
 const MANIFEST: &str = "manifest";
 /// File of the data directory with the last known members.
-const MEMBERS: &str = "members";
+pub(crate) const MEMBERS: &str = "members";
 /// Directory of a snapshot with the files of the database.
 const DATA: &str = "data";
 /// Suffix of a snapshot that is not complete.
@@ -468,7 +468,7 @@ impl Snapshots {
     }
 
     /// Verifies this replica's own snapshot, and makes a copy of it the current state.
-    fn install_own(&self, own: &Snapshot) -> Result<(), SnapshotError> {
+    pub(crate) fn install_own(&self, own: &Snapshot) -> Result<(), SnapshotError> {
         let data = own.dir.join(DATA);
         for file in &own.manifest.files {
             let path = data.join(&file.name);

@@ -348,6 +348,7 @@ fn the_offline_check_refuses_what_a_start_refuses() {
 
     let home = open(&late);
     apply(&home, 8, 0..5);
+    home.snapshots.save_members(b"1 here").unwrap();
     home.snapshots.build().unwrap();
     wait(|done| home.log.purge(LogPosition { index: 5, term: 1, leader: 1 }, done));
     drop(home);
@@ -372,6 +373,13 @@ fn the_offline_check_refuses_what_a_start_refuses() {
         predict(&format!("without {}", part.display()));
     }
 
+    copy_tree(&late, &dir);
+    for part in ["log", "state"] {
+        std::fs::remove_dir_all(dir.join(part)).unwrap();
+    }
+    assert_eq!(check(&dir).unwrap().remedy, Remedy::Replace);
+    predict("without log and state");
+
     for part in ["log", "state"] {
         copy_tree(&late, &dir);
         std::fs::remove_dir_all(dir.join(part)).unwrap();
@@ -382,6 +390,21 @@ fn the_offline_check_refuses_what_a_start_refuses() {
     copy_tree(&late, &dir);
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).unwrap();
     predict("open to others");
+}
+
+#[test]
+fn a_copy_of_the_state_changes_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let home = open(dir.path());
+    apply(&home, 1, 0..3);
+
+    let copy = home.copy_state().unwrap();
+    apply(&copy, 2, 3..5);
+    copy.snapshots.build().unwrap();
+    assert_eq!(rows(&copy).len(), 5);
+
+    drop((copy, home));
+    assert_eq!(rows(&open(dir.path())).len(), 3);
 }
 
 /// Without its log a replica has lost its vote and could vote twice in a term, so it refuses to start.

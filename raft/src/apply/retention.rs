@@ -152,7 +152,8 @@ impl Retention {
     /// Purges the log if it is too large. Returns the last index purged, if any.
     pub(crate) async fn enforce(&self) -> Result<Option<u64>, String> {
         let bytes = self.log.bytes();
-        let usual = self.stagger().scale(self.keep_bytes.min(self.space.log_bytes_max()));
+        // Leave room for the fifth that the stagger may add.
+        let usual = self.stagger().scale(self.keep_bytes.min(self.space.log_bytes_max() / 6 * 5));
         let (keep_bytes, needed) = match self.space.room() {
             Room::Enough if bytes <= usual.saturating_mul(FOR_SNAPSHOTS_MAX) => (usual, self.outgoing.needed()),
             Room::Enough => (usual, None),

@@ -265,7 +265,7 @@ async fn truncate_conflict(log: &Arc<dyn LogEngine>, position: Position) -> Resu
 
 /// Returns the first entry that was never committed, as far as the committed entry at `position` proves it: another
 /// entry at that index, one of a later term before it, or one of an earlier term after it.
-fn find_conflict(log: &dyn LogEngine, position: Position) -> Result<Option<u64>, SnapshotFailed> {
+pub(super) fn find_conflict(log: &dyn LogEngine, position: Position) -> Result<Option<u64>, SnapshotFailed> {
     let bounds = log.bounds();
     let first = bounds.purged.map_or(0, |purged| purged.index + 1);
     let end = bounds.last.map_or(0, |last| last.index + 1);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 use quilt_proto::{Key, ReplicaId, Revision};
-use quilt_state::{EpochOptions, Input, Machine, Position, feature};
+use quilt_state::{EpochOptions, Input, Machine, Position, feature, persisted_position};
 use quilt_storage::{
     Home, HomeError, Identity, LogEngine, LogPosition, Loss, Manifest, RestoreOptions, RocksStore, StagedRestore,
 };
@@ -21,6 +21,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::codec;
 use crate::base::types::{Entry, Membership, Node, Vote, log_id};
+use crate::repair::rebuild::find_conflict;
 use crate::state::applied::Applied;
 use crate::state::view::View;
 
@@ -106,7 +107,7 @@ pub fn examine(home: &Home) -> Result<Findings, RecoveryError> {
 
     // If the log has lost entries, report the position of the state as its end, because only what was applied is
     // certain.
-    let held = last_of_intact_log(home);
+    let held = last_of_intact_log(home)?.filter(|last| last.index >= position.index);
     let (last_term, last_index) = held.map_or((position.term, position.index), |last| (last.term, last.index));
 
     // A membership is in force as soon as it is in the log.
@@ -151,15 +152,15 @@ impl View {
     }
 }
 
-/// Applies every entry of the log to the state, whether known to be committed or not, and takes a snapshot. Returns the
-/// number of entries.
+/// Applies every entry of the log of `home` to `copy`, a [copy of its state](Home::copy_state), whether the entry is
+/// known to be committed or not, and takes a snapshot there. Returns the number of entries.
 ///
 /// Use this only after the quorum is lost permanently: the replay also keeps entries that no majority had.
 ///
 /// # Errors
 /// The data is damaged, or cannot be written.
-pub fn replay(home: &Home) -> Result<u64, RecoveryError> {
-    let mut machine = Machine::open(Arc::new(home.state.clone())).map_err(damaged)?;
+pub fn replay(home: &Home, copy: &Home) -> Result<u64, RecoveryError> {
+    let mut machine = Machine::open(Arc::new(copy.state.clone())).map_err(damaged)?;
     let from = machine.position().map(|position| position.index);
 
     let mut inputs = Vec::new();
@@ -168,15 +169,15 @@ pub fn replay(home: &Home) -> Result<u64, RecoveryError> {
         inputs.push(codec::input(&entry)?);
         applied += 1;
         if inputs.len() as u64 >= BATCH_ENTRIES {
-            apply(home, &mut machine, &std::mem::take(&mut inputs))?;
+            apply(copy, &mut machine, &std::mem::take(&mut inputs))?;
         }
         Ok(())
     })?;
     if !inputs.is_empty() {
-        apply(home, &mut machine, &inputs)?;
+        apply(copy, &mut machine, &inputs)?;
     }
 
-    home.snapshots.build().map_err(HomeError::from)?;
+    copy.snapshots.build().map_err(HomeError::from)?;
     Ok(applied)
 }
 
@@ -187,10 +188,19 @@ fn apply(home: &Home, machine: &mut Machine<RocksStore>, inputs: &[Input]) -> Re
     machine.apply(inputs).map(drop).map_err(damaged)
 }
 
-/// The last position of the log; `None` if it is empty or has lost entries.
-fn last_of_intact_log(home: &Home) -> Option<LogPosition> {
-    let last = home.log.bounds().last?;
-    home.log.loss().is_none().then_some(last)
+/// The last position of the log; `None` if it is empty, has lost entries, or ends with entries that the state has
+/// replaced.
+fn last_of_intact_log(home: &Home) -> Result<Option<LogPosition>, RecoveryError> {
+    if home.log.loss().is_some() {
+        return Ok(None);
+    }
+
+    if let Some(applied) = persisted_position(&home.state).map_err(damaged)?
+        && find_conflict(&*home.log, applied).map_err(damaged)?.is_some()
+    {
+        return Ok(None);
+    }
+    Ok(home.log.bounds().last)
 }
 
 /// Visits the log entries after an index, or all of them without one. Visits none if the log has lost entries.
@@ -199,7 +209,7 @@ fn for_each_entry(
     after: Option<u64>,
     mut visit: impl FnMut(Entry) -> Result<(), RecoveryError>,
 ) -> Result<(), RecoveryError> {
-    let Some(last) = last_of_intact_log(home) else { return Ok(()) };
+    let Some(last) = last_of_intact_log(home)? else { return Ok(()) };
 
     // The first entry of a log has index 0.
     let purged = home.log.bounds().purged.map(|purged| purged.index);

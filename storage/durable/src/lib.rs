@@ -68,8 +68,15 @@ pub fn temporary_path(path: &Path) -> PathBuf {
 /// Opens a temporary file, and waits until no other writer has it.
 fn lock_temporary(path: &Path, mode: u32) -> io::Result<File> {
     loop {
-        let file = File::options().write(true).create(true).truncate(false).mode(mode).open(path)?;
-        file.lock()?;
+        let file = match File::options().write(true).create(true).truncate(false).mode(mode).open(path) {
+            // An interrupted command of root may have left the file.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied && fs::remove_file(path).is_ok() => continue,
+            opened => opened?,
+        };
+        // Some network file systems have no locks. Users save backups there, but no replica runs on them.
+        if file.lock().is_err() {
+            return Ok(file);
+        }
 
         // The writer that held the lock may have renamed or removed this file.
         let locked = file.metadata()?.ino();

@@ -33,8 +33,8 @@ pub(crate) fn log_of(home: &Path) -> PathBuf {
 pub(crate) fn locate(home: &Path) -> PathBuf {
     let log = log_of(home);
     let new = home.join(NEW);
-    let is_replaced = !log.exists() && new.exists() && home.join(SET_ASIDE).exists();
-    if is_replaced { new } else { log }
+    let is_complete = || vote::has_file(&new) && (home.join(SET_ASIDE).exists() || vote::has_vote(&new));
+    if !log.exists() && is_complete() { new } else { log }
 }
 
 /// Moves a complete new log into place, or deletes an incomplete one. A crash may have left either.

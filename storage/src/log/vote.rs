@@ -42,6 +42,10 @@ pub(super) fn has_file(log: &Path) -> bool {
     log.join(NAME).exists()
 }
 
+pub(super) fn has_vote(log: &Path) -> bool {
+    matches!(read(log), Ok(VoteCopy::Vote(Some(_))))
+}
+
 /// Reads the vote file in the directory of a log.
 pub(super) fn read(log: &Path) -> io::Result<VoteCopy> {
     let content = files::read_optional(&log.join(NAME))?;

@@ -22,8 +22,8 @@ pub(crate) struct Data {
 
 #[derive(Debug, Subcommand)]
 enum DataVerb {
-    /// Read all data and verify its checksums. Changes nothing. Exit code 1 if data is corrupt, 5 if the replica is
-    /// running.
+    /// Read all data and verify its checksums. Changes nothing. Exit code 1 if a start would repair or refuse the
+    /// directory, 5 if the replica is running.
     #[command(
         after_help = "Examples:\n  quiltd operator data check\n  quiltd operator data check --data-dir /mnt/cp-1"
     )]
@@ -95,12 +95,12 @@ fn check(data_dir: &Path) -> anyhow::Result<()> {
 /// Reads the keys and certificates as a start does.
 fn check_keys(data_dir: &Path) -> anyhow::Result<()> {
     // The keys of an interrupted restore or join are not in place yet. The next start sees to that.
-    if quilt_storage::has_unfinished_restore(data_dir) || Owner::read(data_dir, true)?.is_none() {
+    if quilt_storage::has_pending_restore(data_dir) || Owner::read(data_dir, true)?.is_none() {
         return Ok(());
     }
 
     root_key::check_identity(data_dir)?;
-    quilt_host::identity::read(data_dir)?.peer_identity().map(drop)
+    quilt_host::identity::read(data_dir)?.check_certificates()
 }
 
 /// Returns the advice on what to do about corruption, as in `docs/operate/recovery.md`.

@@ -55,9 +55,9 @@ impl Addresses {
         names::configured(self.listen.unwrap_or(LISTEN), self.advertise, peer, &self.name)
     }
 
-    /// Writes the `server.env` of `data_dir` into `into`, with the variables of the given flags and with its other
-    /// lines. `new` is the replica's ID if the directory was empty.
-    pub(super) fn write_environment(&self, data_dir: &Path, into: &Path, new: Option<ReplicaId>) -> anyhow::Result<()> {
+    /// Sets the variables of the given flags in `server.env`, and keeps its other lines. `new` is the replica's ID if
+    /// the directory was empty.
+    pub(super) fn write_environment(&self, data_dir: &Path, new: Option<ReplicaId>) -> anyhow::Result<()> {
         let text = |address: Option<SocketAddr>| address.map(|address| address.to_string());
         let variables = [
             ("QUILTD_ID", new.map(|id| id.to_string())),
@@ -80,7 +80,7 @@ impl Addresses {
 
         let kept = before.lines().filter(|line| !is_replaced(line)).map(|line| format!("{line}\n"));
         let after: String = kept.chain(given.iter().map(|(name, value)| format!("{name}={value}\n"))).collect();
-        files::write_public(&ReplicaFiles::new(into).environment(), after.as_bytes())
+        files::write_public(&file, after.as_bytes())
     }
 }
 
@@ -160,7 +160,7 @@ mod tests {
         files::write_public(&file, before).expect("writes");
         let addresses = Addresses { listen: "10.0.0.7:6443".parse().ok(), ..Addresses::default() };
 
-        addresses.write_environment(&dir, &dir, Some(ReplicaId(4))).expect("writes");
+        addresses.write_environment(&dir, Some(ReplicaId(4))).expect("writes");
 
         let after = files::read(&file).expect("reads");
         assert_eq!(after, "# mine\nQUILTD_LOG_KEEP=1GiB\nQUILTD_ID=4\nQUILTD_LISTEN=10.0.0.7:6443\n");

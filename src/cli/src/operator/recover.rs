@@ -255,13 +255,15 @@ fn apply(plan: &Plan, replica: &TargetReplica, confirm: Confirm) -> anyhow::Resu
     explain(plan);
     confirm.ask(&format!("start a new epoch with replica {}, losing writes that only others had?", plan.replica))?;
 
-    // The survivor's whole log is applied and saved as a backup, which is then restored in a new epoch.
-    let applied = quilt_raft::replay(&home)?;
-    let snapshot = home.snapshots.newest().context("the state is empty: there is nothing to recover")?;
-    let is_key_checked = key.check(&View::offline(home.state.clone())?, dir)?;
+    // The survivor's whole log is applied and saved as a backup, which is then restored in a new epoch. Its own
+    // state stays as it is until then: after an interruption, it must not have applied uncommitted entries.
+    let copy = home.copy_state()?;
+    let applied = quilt_raft::replay(&home, &copy)?;
+    let snapshot = copy.snapshots.newest().context("the state is empty: there is nothing to recover")?;
+    let is_key_checked = key.check(&View::offline(copy.state.clone())?, dir)?;
     let (_, chunks) = quilt_storage::backup(snapshot, is_key_checked.then(|| key.fingerprint()));
     files::write_chunks(&backup, chunks.map(|chunk| chunk.map_err(anyhow::Error::from)))?;
-    drop(home);
+    drop((copy, home));
     output::note(&format!("applied the last {applied} entries of the log"));
 
     let backup = Backup::open(&backup)?;

@@ -185,6 +185,8 @@ impl ReplicaRestore<'_> {
             Home::name_root_key(staged.path(), &self.key.fingerprint())?;
         }
         add_files(staged.path())?;
+        // The replica has to be able to finish the restore after a power cut.
+        crate::setup::service::restore_owner(self.data_dir)?;
         let done = staged.commit()?;
 
         let aside = quilt_storage::previous_data_dir(self.data_dir, self.epoch.number);
@@ -258,20 +260,19 @@ impl Restore {
             if self.rehearsal {
                 files::write_private(&staged.join(REHEARSAL_FILE), b"")?;
             }
+
+            // The settings come before the data, because systemd reads them before a start can finish the restore.
             if existing.is_some() {
-                return Ok(());
+                return self.update_directory(&plan, &address);
             }
+            self.addresses.write_environment(dir, Some(id))?;
 
             let is_provisional = self.target.initial_cluster.is_empty() && self.addresses.peer_advertise.is_none();
             let membership = Membership { replica: id.0, address: address.clone(), is_provisional };
-            self.addresses.write_environment(dir, staged, Some(id))?;
             new_directory::write(staged, &backup, &contents, &key, &self.addresses, membership)
         })?;
         if !self.rehearsal {
             end_rehearsal(dir)?;
-        }
-        if existing.is_some() {
-            self.update_directory(&plan, &address)?;
         }
 
         self.output.show(&summary, print_result)?;
@@ -299,7 +300,7 @@ impl Restore {
         Ok((key, id))
     }
 
-    /// Puts the addresses from the flags into the certificate and `server.env` of a replica that was restored in place.
+    /// Puts the addresses from the flags into the certificate and `server.env` of a replica that is restored in place.
     fn update_directory(&self, plan: &ReplicaRestore<'_>, address: &str) -> anyhow::Result<()> {
         let paths = ReplicaFiles::new(plan.data_dir);
         let wanted = Wanted { api_addresses: None, own: self.addresses.names(address), shared: None };
@@ -317,7 +318,7 @@ impl Restore {
             });
         }
 
-        self.addresses.write_environment(plan.data_dir, plan.data_dir, None)
+        self.addresses.write_environment(plan.data_dir, None)
     }
 
     fn print_next_steps(&self, plan: &ReplicaRestore<'_>) {

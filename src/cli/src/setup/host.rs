@@ -86,6 +86,10 @@ impl Host {
     fn run_steps(&self, matches: &ArgMatches) -> anyhow::Result<()> {
         let options = &self.options;
         let mut roles = self.open_roles(matches)?;
+        if !options.dry_run {
+            quilt_storage::finish_restore(roles.replica_draft.settings.data_dir())?;
+        }
+
         let token = options.read_token(Purpose::Host)?;
         let unfinished = match Journal::read()? {
             Some(Journal { stage: Stage::Leaving, .. }) | None => None,

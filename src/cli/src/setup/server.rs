@@ -53,6 +53,10 @@ impl From<bool> for Rights {
 }
 
 pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, rights: Rights) -> anyhow::Result<()> {
+    if !options.dry_run {
+        quilt_storage::finish_restore(draft.settings.data_dir())?;
+    }
+
     let token = options.read_token(Purpose::Server)?;
     let is_first = token.is_none() && Owner::read(draft.settings.data_dir(), false)?.is_none();
     let arrival = if token.is_some() { Arrival::Joining } else { Arrival::Other };

@@ -24,23 +24,18 @@ const UNVERIFIED: &str = "unverified";
 /// The beginning of the names of the directories in which commands unpack a backup.
 pub const UNPACKED_PREFIX: &str = ".quiltd-unpacked-";
 
-/// Removes the unfinished and the unpacked backups that a crash has left in a directory.
-pub fn remove_leftovers(dir: &Path) -> io::Result<()> {
-    if !dir.exists() {
-        return Ok(());
-    }
-
+/// Removes the backup that a crash has left unfinished in the directory of backups.
+pub fn remove_unverified(dir: &Path) -> io::Result<()> {
     let unverified = dir.join(UNVERIFIED);
     quilt_durable::remove_optional(&quilt_durable::temporary_path(&unverified))?;
-    quilt_durable::remove_optional(&unverified)?;
+    quilt_durable::remove_optional(&unverified)
+}
 
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_name().as_encoded_bytes().starts_with(UNPACKED_PREFIX.as_bytes()) {
-            quilt_durable::remove_dir(&entry.path())?;
-        }
-    }
-    Ok(())
+/// Removes the backups that interrupted commands have left unpacked in a directory.
+pub fn remove_unpacked(dir: &Path) -> io::Result<()> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut unpacked = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(UNPACKED_PREFIX));
+    unpacked.try_for_each(|entry| quilt_durable::remove_dir(&entry.path()))
 }
 
 /// Lists the backups in a directory, the oldest first.

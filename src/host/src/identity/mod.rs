@@ -28,10 +28,12 @@ use self::first_start::FirstObjects;
 use self::names::Wanted;
 use self::renewal::Source;
 use self::root_key::KeyFile;
+use crate::exit::{Failure, Hinted};
 use crate::http::{certificates, private_key};
 use crate::tls::any_client::AnyClient;
 use crate::tls::authority::{Authority, Subject};
 use crate::tls::files::{self, ReplicaFiles};
+use crate::tls::live::LiveCertificate;
 use crate::tls::validity;
 use crate::{output, secret};
 
@@ -133,6 +135,14 @@ pub fn authorities(paths: &ReplicaFiles) -> anyhow::Result<Option<Authorities>> 
 
 /// Creates the CAs, certificates and keys of a new control plane, at the first start of its single replica.
 pub fn create(paths: &ReplicaFiles, id: ReplicaId, names: &[String]) -> anyhow::Result<()> {
+    // An interrupted first start has written the keys of the CAs before its root key. Any other root key was put there
+    // for a restore or by a join, and may be the only copy.
+    if paths.root_key().exists() && !paths.peer_ca_key().exists() {
+        let error = format!("a new control plane would replace '{}'", paths.root_key().display());
+        return Err(Failure::Refused(error))
+            .hint("repeat the restore or the join that this key is for; for a new control plane, move the file away");
+    }
+
     let serving_ca = Authority::create("quiltd serving CA")?;
     let peer_ca = Authority::create("quiltd peer CA")?;
     write_authorities(paths, &serving_ca, &peer_ca)?;
@@ -234,6 +244,13 @@ impl ReplicaIdentity {
     /// Returns the certificate, key and CA with which this replica and its peers authenticate each other.
     pub fn peer_identity(&self) -> anyhow::Result<quilt_raft::PeerIdentity> {
         peer_identity(&self.peer, &self.peer_ca)
+    }
+
+    /// Checks that both certificates can be used with their keys.
+    pub fn check_certificates(&self) -> anyhow::Result<()> {
+        LiveCertificate::new(&self.serving).context("the serving certificate cannot be used")?;
+        LiveCertificate::new(&self.peer).context("the peer certificate cannot be used")?;
+        self.peer_identity().map(drop)
     }
 }
 

@@ -31,6 +31,11 @@ impl Owner {
     /// whose join was interrupted counts as free.
     pub fn read(data_dir: &Path, joining: bool) -> anyhow::Result<Option<Self>> {
         let paths = ReplicaFiles::new(data_dir);
+        if quilt_storage::has_pending_restore(data_dir) && !(paths.bootstrap().exists() && paths.peer().0.exists()) {
+            let error = format!("the restore into directory '{}' was interrupted at its end", data_dir.display());
+            return Err(Failure::Refused(error)).hint("start the replica, which finishes it: quiltd setup server");
+        }
+
         let stored = Home::identity_of(data_dir)?;
         let has_data = data_dir.join("log").exists();
         if !paths.bootstrap().exists() {
@@ -121,7 +126,7 @@ impl Owner {
 /// has not, and the directory has no replica, the start is refused: it would create a new, empty control plane.
 pub fn settle_restore(data_dir: &Path) -> anyhow::Result<()> {
     quilt_storage::finish_restore(data_dir)?;
-    if quilt_storage::has_unfinished_restore(data_dir) && Home::identity_of(data_dir)?.is_none() {
+    if data_dir.join(quilt_storage::RESTORING).exists() && Home::identity_of(data_dir)?.is_none() {
         let error = format!("the restore into directory '{}' is not finished", data_dir.display());
         return Err(Failure::Refused(error)).hint("run quiltd backup restore again, or empty the directory");
     }

@@ -60,10 +60,13 @@ impl Backups {
     pub(crate) fn new(api: &Arc<Api>, home: &Home) -> Arc<Self> {
         let dir = home.dir().join("backups");
         unpacked::remove_scratch(&dir);
-        for place in [home.dir(), &dir] {
-            if let Err(error) = directory::remove_leftovers(place) {
-                tracing::warn!(%error, dir = %place.display(), "cannot remove what an interrupted backup has left");
-            }
+        let removed = [
+            directory::remove_unverified(&dir),
+            directory::remove_unpacked(&dir),
+            directory::remove_unpacked(home.dir()),
+        ];
+        for error in removed.into_iter().filter_map(Result::err) {
+            tracing::warn!(%error, "cannot remove what an interrupted backup or restore has left");
         }
 
         Arc::new(Self {
