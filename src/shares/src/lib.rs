@@ -11,5 +11,5 @@ mod pool;
 mod spec;
 
 pub use self::holder::Holder;
-pub use self::pool::{Claim, Full, Pool, PoolUsage, Pools, Shortage};
+pub use self::pool::{Claim, Full, Pool, PoolUsage, Pools, Precedence, Shortage};
 pub use self::spec::{PoolSpec, Size, Unit};

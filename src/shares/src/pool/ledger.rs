@@ -65,7 +65,8 @@ pub(super) struct Ledger {
     within_shares: usize,
     /// The sum of what they have beyond their shares.
     borrowed: usize,
-    /// The used amount of each half of the reserve, indexed by [`Reserve`].
+    /// The used amount of each half of the reserve, indexed by [`Reserve`]. It leaves out what holders have overdrawn,
+    /// so that one tenant's overdraft takes nothing from the heartbeats of the others.
     reserved: [usize; 2],
 }
 
@@ -79,7 +80,7 @@ impl Ledger {
     }
 
     pub(super) fn used(&self) -> usize {
-        self.within_shares + self.borrowed + self.reserved.iter().sum::<usize>()
+        self.held.values().map(|units| units.sum()).sum()
     }
 
     pub(super) fn holders(&self) -> impl Iterator<Item = (&Arc<str>, usize)> {
@@ -95,15 +96,32 @@ impl Ledger {
         };
 
         let Some(reserve) = holder.reserve else { return Err(lack) };
-        let half = self.size.reserve / 2;
-        let own_max = match reserve {
-            Reserve::Operators => half,
-            Reserve::Heartbeats => self.size.heartbeat_share(),
-        };
-        if amount > own_max - held.reserved || amount > half - self.reserved[reserve as usize] {
+        let own_free = self.find_reserved_max(reserve).saturating_sub(held.reserved);
+        let all_free = (self.size.reserve / 2).saturating_sub(self.reserved[reserve as usize]);
+        if amount > own_free.min(all_free) {
             return Err(lack);
         }
         Ok(Units { ordinary: 0, reserved: amount })
+    }
+
+    /// Finds the part of the pool against which `amount` counts, even if there is no room for it.
+    ///
+    /// An overdraft counts against the last part that its holder may use, and so closes that part. If it counted as
+    /// ordinary use, the reserve would admit one request after the other, and each could end in another overdraft.
+    pub(super) fn find_room_or_overdraft(&self, holder: &Holder, amount: usize) -> Units {
+        match self.find_room(holder, amount, None) {
+            Ok(units) => units,
+            Err(_) if holder.has_reserve() => Units { ordinary: 0, reserved: amount },
+            Err(_) => Units { ordinary: amount, reserved: 0 },
+        }
+    }
+
+    /// Returns the most that one holder gets of a half of the reserve.
+    const fn find_reserved_max(&self, reserve: Reserve) -> usize {
+        match reserve {
+            Reserve::Operators => self.size.reserve / 2,
+            Reserve::Heartbeats => self.size.heartbeat_share(),
+        }
     }
 
     /// Returns the limit that keeps a holder with `held` ordinary units from getting `amount` more, if there is one.
@@ -162,8 +180,9 @@ impl Ledger {
         self.within_shares = self.within_shares + after.ordinary.min(share) - before.ordinary.min(share);
         self.borrowed = self.borrowed + after.ordinary.saturating_sub(share) - before.ordinary.saturating_sub(share);
         if let Some(reserve) = holder.reserve {
+            let own_max = self.find_reserved_max(reserve);
             let reserved = &mut self.reserved[reserve as usize];
-            *reserved = *reserved + after.reserved - before.reserved;
+            *reserved = *reserved + after.reserved.min(own_max) - before.reserved.min(own_max);
         }
 
         if after.sum() == 0 {

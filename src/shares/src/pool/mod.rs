@@ -17,14 +17,19 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
 use self::ledger::{Lack, Ledger, Lending, Units};
-use self::queue::{Queue, Ticket};
+pub use self::queue::Precedence;
+use self::queue::{Pace, Queue, Ticket};
 use crate::holder::Holder;
 use crate::spec::{PoolSpec, Unit};
+
+/// The pace of a queue is trusted once it has been measured for this part of a request's time limit. The first moments
+/// of a burst say little about the rest.
+const MEASURED_PART: u32 = 4;
 
 /// The list of the pools of one replica, for its metrics and alarms. Clones share the list.
 #[derive(Clone, Debug, Default)]
@@ -157,6 +162,11 @@ impl Pool {
     /// Waits for `amount`, or for the most that a holder can have if that is less. The caller must not wait while it has a
     /// claim of the same pool, because all holders could then wait for each other.
     pub async fn take(self: &Arc<Self>, holder: &Holder, amount: usize) -> Claim {
+        self.take_in_order(holder, amount, Precedence::UNTIMED).await
+    }
+
+    /// Waits like [`Pool::take`], at the place among the holder's requests that `precedence` gives.
+    pub async fn take_in_order(self: &Arc<Self>, holder: &Holder, amount: usize, precedence: Precedence) -> Claim {
         let amount = amount.min(self.spec.size.most_for(holder));
         let mut claim = self.begin_claim(holder);
 
@@ -169,7 +179,7 @@ impl Pool {
                 }
             }
 
-            let ticket = state.queue.join(holder, amount);
+            let ticket = state.queue.join(holder, amount, precedence);
             serve_queue(state);
             ticket
         };
@@ -196,6 +206,26 @@ impl Pool {
             Poll::Pending => timeout.as_mut().poll(context).map(|()| Err(self.refuse(holder))),
         })
         .await
+    }
+
+    /// Whether the queue of `holder` moves so slowly that work which joins it `now` would not be done within `limit`.
+    /// The work that waits and the work that holds the pool both count.
+    ///
+    /// A queue that stands still is not too slow: it has no pace, and may only be waiting for a new leader.
+    pub fn is_too_slow(&self, holder: &Holder, now: Duration, limit: Duration) -> bool {
+        let state = self.state.lock();
+        let Some(Pace { time, served, waiting }) = state.queue.measure_pace(holder, now) else { return false };
+        if served == 0 || time < limit / MEASURED_PART {
+            return false;
+        }
+
+        let ahead = waiting + state.ledger.held_by(holder).sum();
+        time.as_micros() * ahead as u128 > limit.as_micros() * served as u128
+    }
+
+    /// Whether `holder` could take `amount` now.
+    pub fn has_room(&self, holder: &Holder, amount: usize) -> bool {
+        self.state.lock().ledger.find_room(holder, amount, None).is_ok()
     }
 
     /// Records for the pool's metrics and alarms that `holder` was refused, and returns the error for that holder.
@@ -305,11 +335,14 @@ impl Claim {
     /// Adds `amount` to the claim even if the pool has no room. This is for an amount that is in use already.
     pub fn overdraw(&mut self, amount: usize) {
         let mut state = self.pool.state.lock();
-        let room = state.ledger.find_room(&self.holder, amount, None);
-        let units = room.unwrap_or(Units { ordinary: amount, reserved: 0 });
-
+        let units = state.ledger.find_room_or_overdraft(&self.holder, amount);
         state.ledger.add(&self.holder, units);
         self.units.add(units);
+    }
+
+    /// Moves up to `amount` to a new claim. The pool does not change, so nobody else can take the units in between.
+    pub fn split_off(&mut self, amount: usize) -> Self {
+        Self { pool: Arc::clone(&self.pool), holder: self.holder.clone(), units: self.remove_units(amount) }
     }
 
     /// Gives back to the pool what the claim has beyond `amount`.
@@ -319,13 +352,18 @@ impl Claim {
             return;
         }
 
-        let reserved = surplus.min(self.units.reserved);
-        let returned = Units { ordinary: surplus - reserved, reserved };
-        self.units.subtract(returned);
-
+        let returned = self.remove_units(surplus);
         let mut state = self.pool.state.lock();
         state.ledger.subtract(&self.holder, returned);
         serve_queue(state);
+    }
+
+    /// Takes up to `amount` out of the claim, first what is from the reserve.
+    fn remove_units(&mut self, amount: usize) -> Units {
+        let reserved = amount.min(self.units.reserved);
+        let removed = Units { ordinary: (amount - reserved).min(self.units.ordinary), reserved };
+        self.units.subtract(removed);
+        removed
     }
 
     fn take_more(&mut self, ledger: &mut Ledger, amount: usize) -> Result<(), Lack> {

@@ -1,15 +1,46 @@
 //! [`Queue`] orders the requests that wait for a part of a pool, which is a limited resource such as memory. The holder
 //! (usually a tenant) that has least of the pool is served next (max-min fairness). Holders that have the same amount
-//! take turns, however many requests each has.
+//! take turns, however many requests each has. The requests of one holder are served by their [`Precedence`].
 
 use std::collections::BTreeMap;
 use std::task::Waker;
+use std::time::Duration;
 
 use super::ledger::{Ledger, Units};
 use crate::holder::Holder;
 
-/// Identifies a waiting request. Later ones have higher numbers.
+/// Identifies a waiting request. Of the requests of one holder, the one with the lowest number is next.
 pub(super) type Ticket = u64;
+
+/// This is added to the tickets of new work, which puts it behind all work that has begun.
+const NEW_WORK: Ticket = 1 << 63;
+
+/// The order in which the requests of one holder are served. Requests of the same kind are served oldest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Precedence {
+    /// A further step of work that has begun. It goes first, because all that the work has cost is lost unless it ends.
+    Begun,
+    /// Work that can still be refused at no cost.
+    New {
+        /// The caller's clock, for [`Pool::is_too_slow`](super::Pool::is_too_slow). All callers of a pool use the same.
+        now: Duration,
+    },
+}
+
+impl Precedence {
+    /// New work of a caller without a clock. It never seems to have waited.
+    pub const UNTIMED: Self = Self::New { now: Duration::MAX };
+}
+
+/// How fast the new work of a holder has been served since the oldest of its waiting requests arrived.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pace {
+    pub(super) time: Duration,
+    /// The units that were granted in that time.
+    pub(super) served: usize,
+    /// The units that are still waited for.
+    pub(super) waiting: usize,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
@@ -26,11 +57,18 @@ struct HolderLine {
     /// The value of `last_ticket` when the holder began to wait, or was last served.
     since: Ticket,
     requests: BTreeMap<Ticket, Request>,
+    /// The sum of the amounts in `requests`.
+    waiting: usize,
+    /// The units that new work in this line has been granted.
+    served: usize,
 }
 
 #[derive(Debug)]
 struct Request {
     amount: usize,
+    joined_at: Duration,
+    /// The value of the line's `served` when the request joined.
+    served_before: usize,
     waker: Option<Waker>,
 }
 
@@ -47,13 +85,26 @@ impl Queue {
         self.lines.get(holder).map_or(0, |line| line.requests.len())
     }
 
-    pub(super) fn join(&mut self, holder: &Holder, amount: usize) -> Ticket {
-        self.last_ticket += 1;
-        let ticket = self.last_ticket;
+    /// Returns the pace of a holder's line, or `None` if no new work waits in it.
+    pub(super) fn measure_pace(&self, holder: &Holder, now: Duration) -> Option<Pace> {
+        let line = self.lines.get(holder)?;
+        let (_, oldest) = line.requests.range(NEW_WORK..).next()?;
+        let time = now.saturating_sub(oldest.joined_at);
+        Some(Pace { time, served: line.served - oldest.served_before, waiting: line.waiting })
+    }
 
-        let line =
-            self.lines.entry(holder.clone()).or_insert_with(|| HolderLine { since: ticket, requests: BTreeMap::new() });
-        line.requests.insert(ticket, Request { amount, waker: None });
+    pub(super) fn join(&mut self, holder: &Holder, amount: usize, precedence: Precedence) -> Ticket {
+        self.last_ticket += 1;
+        let since = self.last_ticket;
+        let (ticket, joined_at) = match precedence {
+            Precedence::Begun => (since, Duration::MAX),
+            Precedence::New { now } => (NEW_WORK + since, now),
+        };
+
+        let begin_line = || HolderLine { since, requests: BTreeMap::new(), waiting: 0, served: 0 };
+        let line = self.lines.entry(holder.clone()).or_insert_with(begin_line);
+        line.requests.insert(ticket, Request { amount, joined_at, served_before: line.served, waker: None });
+        line.waiting += amount;
         ticket
     }
 
@@ -86,6 +137,9 @@ impl Queue {
             self.last_ticket += 1;
             if let Some(line) = self.lines.get_mut(&holder) {
                 line.since = self.last_ticket;
+                if ticket >= NEW_WORK {
+                    line.served += units.sum();
+                }
             }
         }
         wakers
@@ -112,10 +166,11 @@ impl Queue {
 
     fn remove(&mut self, holder: &Holder, ticket: Ticket) -> Option<Waker> {
         let line = self.lines.get_mut(holder)?;
-        let request = line.requests.remove(&ticket);
+        let request = line.requests.remove(&ticket)?;
+        line.waiting -= request.amount;
         if line.requests.is_empty() {
             self.lines.remove(holder);
         }
-        request?.waker
+        request.waker
     }
 }

@@ -69,6 +69,84 @@ fn an_overdraft_stops_only_those_beyond_their_share() {
     assert!(pool.try_take(&Holder::tenant("quiet"), SIZE.share).is_ok());
 }
 
+/// Each request is admitted by a claim, and ends in an overdraft of the same size.
+#[test]
+fn overdrafts_do_not_renew_the_reserve() {
+    for holder in [Holder::operators(), Holder::heartbeats_of("a"), Holder::tenant("a"), Holder::anonymous()] {
+        let pool = open(SIZE);
+        let mut kept = pool.begin_claim(&holder);
+
+        for _ in 0..1_000 {
+            let Some(_admitted) = pool.take_if_free(&holder, 2) else { break };
+            kept.overdraw(2);
+        }
+
+        assert!(pool.measure().used <= SIZE.most() + SIZE.reserve / 2, "{holder:?}: {:?}", pool.measure());
+    }
+}
+
+#[test]
+fn an_overdraft_of_heartbeats_leaves_the_reserve_to_other_tenants() {
+    let pool = open(SIZE);
+    let _held = Vec::from_iter((0..100).map(|number| pool.try_take(&Holder::tenant(number.to_string()), 1)));
+
+    let mut claim = pool.begin_claim(&Holder::heartbeats_of("rude"));
+    claim.overdraw(1_000);
+
+    assert!(pool.try_take(&Holder::heartbeats_of("quiet"), 2).is_ok());
+}
+
+#[test]
+fn a_part_that_is_split_off_stays_in_the_reserve() {
+    let pool = open(SIZE);
+    let operators = Holder::operators();
+    let _ordinary = pool.try_take(&operators, SIZE.most()).expect("room");
+    let mut reserved = pool.try_take(&operators, SIZE.reserve / 2).expect("room");
+
+    let part = reserved.split_off(1_000);
+    drop(reserved);
+    assert!(!pool.has_room(&operators, 1));
+
+    drop(part);
+    assert!(pool.has_room(&operators, SIZE.reserve / 2));
+}
+
+#[test]
+fn work_that_has_begun_goes_before_new_work() {
+    let pool = open(ONLY_COMMON);
+    let holder = Holder::tenant("a");
+    let held = take(&pool, "a", 4);
+    let _new = wait(&pool, "a", 4);
+    let mut begun = pool.take_in_order(&holder, 4, Precedence::Begun).boxed();
+    assert!((&mut begun).now_or_never().is_none());
+
+    drop(held);
+
+    assert!(begun.now_or_never().is_some());
+}
+
+#[test]
+fn a_queue_is_too_slow_by_the_pace_that_it_has_shown() {
+    let seconds = Duration::from_secs;
+    let pool = open(ONLY_COMMON);
+    let holder = Holder::tenant("a");
+    let mut held = take(&pool, "a", 4);
+    let join = |_| pool.take_in_order(&holder, 1, Precedence::New { now: Duration::ZERO }).boxed();
+    let mut waiting = Vec::from_iter((0..8).map(join));
+    assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
+    assert!(!pool.is_too_slow(&holder, seconds(60), seconds(5)), "a queue that stands still has no pace");
+
+    // Two units were served, and ten are held or waited for.
+    held.shrink_to(2);
+
+    assert!(pool.is_too_slow(&holder, seconds(2), seconds(8)));
+    assert!(!pool.is_too_slow(&holder, seconds(2), seconds(9)), "the pace was measured too briefly");
+    assert!(!pool.is_too_slow(&Holder::tenant("b"), seconds(2), seconds(8)));
+
+    held.shrink_to(0);
+    assert!(!pool.is_too_slow(&holder, seconds(2), seconds(8)), "the pace is good enough");
+}
+
 #[test]
 fn with_headroom_only_a_single_tenant_gets_the_whole_common_part() {
     let pool = Pools::default().open_with_headroom(*open(SIZE).spec());
