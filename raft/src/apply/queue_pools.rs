@@ -6,14 +6,16 @@
 //! Once a write is sent, it cannot overtake earlier writes on its way into the leader's log. So a large write waits
 //! here, where tenants take turns, and only a few MiB are ahead of any write that has been sent.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use openraft::Instant as _;
+use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;
 use quilt_shares::allowance::Exceeded;
-use quilt_shares::{Claim, Holder, Pool, PoolSpec, Pools, Size, Unit};
+use quilt_shares::{Claim, Holder, Pool, PoolSpec, Pools, Precedence, Size, Unit};
 
 use crate::base::error::{ProposeError, ReadError};
 use crate::base::types::TypeConfig;
@@ -34,7 +36,7 @@ pub(crate) const SENT_WRITES: PoolSpec = PoolSpec {
     holds: "open writes above 4 KiB that have been sent to the leader",
     unit: Unit::Bytes,
     size: Size { total: 8 << 20, share: 512 << 10, common: 3 << 20, reserve: 1 << 20 },
-    beyond: "further ones wait, and get 503 at their deadline",
+    beyond: "further ones wait; 429 if they would not end in time, and 503 at their deadline if no write ends",
 };
 
 pub(crate) const BACKGROUND_WRITES: PoolSpec = PoolSpec {
@@ -58,6 +60,8 @@ pub(crate) struct QueuePools {
     sent_writes: Arc<Pool>,
     background_writes: Arc<Pool>,
     open_reads: Arc<Pool>,
+    /// The beginning of the clock by which the pace of `sent_writes` is measured.
+    opened: InstantOf<TypeConfig>,
 }
 
 /// The parts of the pools that a write holds until it has an outcome, even if its caller has left.
@@ -74,6 +78,7 @@ impl QueuePools {
             sent_writes: pools.open(SENT_WRITES),
             background_writes: pools.open(BACKGROUND_WRITES),
             open_reads: pools.open(OPEN_READS),
+            opened: TypeConfig::now(),
         }
     }
 
@@ -89,10 +94,29 @@ impl QueuePools {
             return Ok(WriteClaims { _open: Some(open), _sent: None });
         }
 
-        // A timeout is reported as "not applied" rather than as overload, because its usual cause is that there is no
-        // leader to answer the writes that fill the pool.
-        let sent = take_within(&self.sent_writes, holder, bytes, deadline).await.ok_or(ProposeError::NotApplied)?;
+        let sent = self.wait_to_send(holder, bytes, deadline).await?;
         Ok(WriteClaims { _open: Some(open), _sent: Some(sent) })
+    }
+
+    /// Waits for the turn of a large write, unless that would take half of its time. A write that is sent just before
+    /// its deadline costs as much as any other, and its client does not learn the outcome.
+    async fn wait_to_send(&self, holder: &Holder, bytes: usize, deadline: Duration) -> Result<Claim, ProposeError> {
+        let pool = &self.sent_writes;
+        let half = deadline / 2;
+        let mut taking = pin!(pool.take_in_order(holder, bytes, Precedence::New { now: self.opened.elapsed() }));
+
+        for _ in 0..2 {
+            if pool.is_too_slow(holder, self.opened.elapsed(), half) {
+                return Err(Exceeded::Busy(pool.refuse(holder)).into());
+            }
+            if let Some(claim) = take_within(taking.as_mut(), half).await {
+                return Ok(claim);
+            }
+        }
+
+        // This is not reported as overload, because the usual cause of a queue that stands still is that there is no
+        // leader to answer the writes that fill the pool.
+        Err(ProposeError::NotApplied)
     }
 
     /// Waits until a background write (an Event of a controller, the scheduler or an agent) may join the leader's
@@ -103,7 +127,7 @@ impl QueuePools {
         bytes: usize,
         deadline: Duration,
     ) -> Result<Claim, ProposeError> {
-        let claim = take_within(&self.background_writes, holder, bytes, deadline).await;
+        let claim = take_within(pin!(self.background_writes.take(holder, bytes)), deadline).await;
         claim.ok_or_else(|| Exceeded::Busy(self.background_writes.refuse(holder)).into())
     }
 
@@ -112,8 +136,7 @@ impl QueuePools {
     }
 }
 
-async fn take_within(pool: &Arc<Pool>, holder: &Holder, bytes: usize, deadline: Duration) -> Option<Claim> {
-    let mut taking = pin!(pool.take(holder, bytes));
+async fn take_within(mut taking: Pin<&mut (impl Future<Output = Claim> + Send)>, deadline: Duration) -> Option<Claim> {
     if let Some(claim) = taking.as_mut().now_or_never() {
         return Some(claim);
     }
