@@ -28,8 +28,8 @@ mod unread;
 use std::future::poll_fn;
 use std::num::NonZero;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -49,6 +49,7 @@ pub use self::metrics::list_alarms;
 pub(crate) use self::metrics::register_metrics;
 pub use self::place::{Parsers, Place};
 use self::pools::{MEMORY, PAUSED, QUICK_WORKERS, REQUESTS, RESPONSES, WATCH_STATE, WORKERS};
+use self::response::Output;
 pub use self::unread::Disconnect;
 use self::unread::UnreadChunks;
 use crate::http::connection::ClientConnection;
@@ -56,8 +57,13 @@ use crate::http::problem::{Abandon, Problem};
 
 /// The sizes in the module `pools` are given for a replica with this much memory, and are scaled for other replicas.
 const USUAL_MEMORY_MIB: usize = 2 << 10;
-/// The longest that a request waits for a pool.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(10);
+/// The longest that a stream pauses for room. It must not pause for ever, because while it is paused it notices neither
+/// its timeout nor the revocation of its credential.
+pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// How long a stop waits for the workers.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Watches leave this much of the pool of open requests free, so that they cannot keep out Leases.
+const SPARE_REQUESTS: usize = 128;
 const CHECK_TENANT_EVERY: Duration = Duration::from_secs(1);
 /// The largest body of a request with a small allowance.
 const SMALL_BODY_BYTES: usize = 256 << 10;
@@ -141,9 +147,9 @@ impl Entry {
 pub(crate) struct Lasting;
 
 /// Marks a response whose stream calls [`wait_for_room`] itself, because it must not be paused while it occupies a
-/// seat, which is one of its tenant's slots for concurrent requests.
-#[derive(Clone, Copy)]
-pub(crate) struct PausesItself;
+/// seat, which is one of its tenant's slots for concurrent requests. The mark holds for as long as its pointer is alive.
+#[derive(Clone)]
+pub(crate) struct PausesItself(pub(crate) Weak<()>);
 
 /// A request that the gate has received, and whose work has not begun yet.
 pub(crate) struct Arrival(Arc<Allowance>);
@@ -220,7 +226,7 @@ impl Gate {
     pub async fn stop(&self) {
         self.is_stopped.store(true, Ordering::SeqCst);
 
-        let until = Instant::now() + WAIT_MAX;
+        let until = Instant::now() + STOP_TIMEOUT;
         let threads = [&self.workers, &self.quick_workers, &self.paused];
         while threads.iter().any(|pool| pool.measure().used > 0) && Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -383,13 +389,45 @@ pub(crate) fn has_room() -> bool {
 /// Waits until the tenant of the current request has room for more unread responses. A write waits before it is
 /// applied, because its response cannot be refused afterwards.
 ///
-/// Another request can take the room first, so the caller may have to wait again. The timeout counts from `since`, so
-/// that repeated waits have one deadline.
-pub(crate) async fn wait_for_room(since: tokio::time::Instant) -> Result<Option<Claim>, Full> {
+/// Another request can take the room first, so the caller may have to wait again.
+pub(crate) async fn wait_for_room(until: tokio::time::Instant) -> Result<Option<Claim>, Full> {
     match Allowance::current() {
-        Some(allowance) => Box::pin(response::wait_for_room(allowance, since)).await.map(Some),
+        Some(allowance) => Box::pin(response::wait_for_room(allowance, until)).await.map(Some),
         None => Ok(None),
     }
+}
+
+/// Waits until the current request has room to begin a streamed response. Without it, the response would pause after
+/// its status, where its client could still have been told to come back.
+pub(crate) async fn wait_to_begin_stream(until: tokio::time::Instant) -> Result<(), Full> {
+    let Some(allowance) = Allowance::current() else { return Ok(()) };
+    allowance.usage.lock().output = Output::NewStream;
+    if response::has_room(&allowance) { Ok(()) } else { wait_for_room(until).await.map(drop) }
+}
+
+/// Refuses the current request, before it renders a response of about `bytes`, if its tenant has no room for that.
+pub(crate) fn check_room(bytes: usize) -> Result<(), Full> {
+    Allowance::current().map_or(Ok(()), |allowance| response::check_room(&allowance, bytes))
+}
+
+/// Takes room for `bytes` that the response to the current request can do without. Returns `None` if its tenant has
+/// used half of its room, so that such claims never keep a stream from going on.
+pub(crate) fn take_spare_room(bytes: usize) -> Option<Claim> {
+    let allowance = Allowance::current()?;
+    let pool = &allowance.gate.responses;
+    let holder = holder();
+
+    let has_spare_room =
+        pool.held_by(&holder) < pool.spec().size.share / 2 || pool.has_room(&holder, pool.spec().size.most() / 2);
+    if has_spare_room { pool.take_if_free(&holder, bytes) } else { None }
+}
+
+/// Refuses the current request, which would stay open for long, if its tenant can open only few further requests.
+pub(crate) fn check_spare_requests() -> Result<(), Full> {
+    let Some(allowance) = Allowance::current() else { return Ok(()) };
+    let pool = &allowance.gate.requests;
+    let holder = holder();
+    if pool.has_room(&holder, SPARE_REQUESTS) { Ok(()) } else { Err(pool.refuse(&holder)) }
 }
 
 /// Counts the unread bytes of a response against the tenant of the current request. This is for a response that is sent

@@ -19,7 +19,7 @@ pub(crate) const REQUESTS: PoolSpec = PoolSpec {
     holds: "open requests, watches and polls included, for every 2 GiB of memory",
     unit: Unit::Count,
     size: Size { total: 36_864, share: 1_024, common: 16_384, reserve: 4_096 },
-    beyond: "429",
+    beyond: "429; watches leave the last 128 to other requests",
 };
 
 pub(crate) const MEMORY: PoolSpec = PoolSpec {
@@ -35,7 +35,7 @@ pub(crate) const RESPONSES: PoolSpec = PoolSpec {
     holds: "responses that their clients have not read yet",
     unit: Unit::Bytes,
     size: Size { total: 272 * MIB, share: 16 * MIB, common: 128 * MIB, reserve: 16 * MIB },
-    beyond: "lists and watches pause, and end after a minute; other requests wait for 10 s, then 429",
+    beyond: "lists and watches that have begun pause, and end after a minute; other requests get 429, after up to 5 s",
 };
 
 pub(crate) const WATCH_STATE: PoolSpec = PoolSpec {

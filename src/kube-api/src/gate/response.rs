@@ -6,8 +6,9 @@
 //! what a tenant can still claim.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -16,13 +17,13 @@ use futures::{FutureExt, Stream, StreamExt};
 use http::{Extensions, Response};
 use http_body::{Body as _, Frame, SizeHint};
 use quilt_shares::allowance::Meter;
-use quilt_shares::{Claim, Full};
+use quilt_shares::{Claim, Full, Precedence};
 use tokio::time::Instant;
 
 use super::drive::drive;
 use super::meter::{Allowance, Effect};
 use super::unread::UnreadChunks;
-use super::{Entry, Lasting, PausesItself, WAIT_MAX};
+use super::{Entry, Lasting, PAUSE_MAX, PausesItself};
 use crate::http::observed_body::Polled;
 use crate::http::problem::Problem;
 
@@ -31,9 +32,12 @@ const SHORT_BYTES: usize = 4 << 10;
 /// The room that a stream needs for its next chunk. It is more than a page of a list, so that streams leave some room
 /// to other requests.
 const ROOM_BYTES: usize = 4 << 20;
-/// A paused stream ends after this many waits of [`WAIT_MAX`]. It must not pause for ever, because while it is paused
-/// it notices neither its timeout nor the revocation of its credential.
-const WAITS_MAX: u32 = 6;
+/// A response above this size is *large*. It is refused before it is rendered if there is no room for it.
+const LARGE_BYTES: usize = 64 << 10;
+/// The room that large responses leave to smaller ones.
+const SPARE_BYTES: usize = 1 << 20;
+/// How often a request that waits for room looks for clients that have stopped reading.
+const CLOSE_STALLED_EVERY: Duration = Duration::from_secs(1);
 /// This much of the memory that a request keeps for its response is not counted. The allocator's counters also include
 /// what the request has added to shared caches, so they are too imprecise for smaller amounts.
 const KEPT_BYTES_MIN: usize = 64 << 10;
@@ -43,6 +47,8 @@ const KEPT_BYTES_MIN: usize = 64 << 10;
 pub(super) enum Output {
     /// A whole response.
     Response,
+    /// A stream that has not begun.
+    NewStream,
     /// A chunk of a stream that has yet to be produced.
     NewChunk,
     /// A chunk that is in memory and is counted already.
@@ -54,32 +60,56 @@ pub(super) fn has_room(allowance: &Allowance) -> bool {
     let usage = allowance.usage.lock();
     let bytes = match usage.output {
         Output::Response => 1,
-        Output::NewChunk => ROOM_BYTES,
+        Output::NewStream | Output::NewChunk => ROOM_BYTES,
         Output::KeptChunk => return true,
     };
 
     let pool = &allowance.gate.responses;
     let holder = usage.memory.holder();
-    pool.held_by(holder) < pool.spec().size.share / 2 || pool.take_if_free(holder, bytes).is_some()
+    pool.held_by(holder) < pool.spec().size.share / 2 || pool.has_room(holder, bytes)
+}
+
+/// Checks that there is room for a response of about `bytes`. Large responses also yield to the tenant's requests that
+/// wait for room, since a flood of them would otherwise stop its lists and watches.
+pub(super) fn check_room(allowance: &Allowance, bytes: usize) -> Result<(), Full> {
+    if bytes <= LARGE_BYTES {
+        return Ok(());
+    }
+
+    let pool = &allowance.gate.responses;
+    let holder = allowance.holder();
+    let holds_little = pool.held_by(&holder) < pool.spec().size.share / 2;
+    if holds_little || (pool.count_waiting(&holder) == 0 && pool.has_room(&holder, bytes + SPARE_BYTES)) {
+        return Ok(());
+    }
+
+    allowance.gate.close_stalled_connections();
+    Err(pool.refuse(&holder))
 }
 
 /// Waits for room in the pool of responses. The room stays claimed until the result is dropped, so that the waiting
 /// requests do not all go on at once.
-pub(super) async fn wait_for_room(allowance: Arc<Allowance>, since: Instant) -> Result<Claim, Full> {
+pub(super) async fn wait_for_room(allowance: Arc<Allowance>, until: Instant) -> Result<Claim, Full> {
     let gate = &allowance.gate;
+    let holder = allowance.holder();
     let output = allowance.usage.lock().output;
-    let (bytes, waits) = match output {
-        Output::Response => (1, 1),
-        Output::NewChunk | Output::KeptChunk => (ROOM_BYTES, WAITS_MAX),
+    let (bytes, precedence) = match output {
+        Output::Response => (1, Precedence::UNTIMED),
+        Output::NewStream => (ROOM_BYTES, Precedence::UNTIMED),
+        Output::NewChunk | Output::KeptChunk => (ROOM_BYTES, Precedence::Begun),
     };
 
     let timeout = async {
-        for wait in 1..=waits {
+        while Instant::now() < until {
             gate.close_stalled_connections();
-            tokio::time::sleep_until(since + WAIT_MAX * wait).await;
+            tokio::time::sleep_until(until.min(Instant::now() + CLOSE_STALLED_EVERY)).await;
         }
     };
-    gate.responses.take_until(&allowance.holder(), bytes, timeout).await
+    tokio::select! {
+        biased;
+        room = gate.responses.take_in_order(&holder, bytes, precedence) => Ok(room),
+        () = timeout => Err(gate.responses.refuse(&holder)),
+    }
 }
 
 /// Takes over the response that the handler of a request has returned, and counts its body against the tenant.
@@ -133,7 +163,11 @@ fn count_body(request: &Allowance, body: Body, extensions: &Extensions) -> Resul
         body,
         allowance: Arc::clone(&allowance),
         kept,
-        may_pause: length.is_none() && extensions.get::<PausesItself>().is_none(),
+        is_stream: length.is_none(),
+        pauses_itself: extensions
+            .get::<PausesItself>()
+            .map(|PausesItself(owner)| Weak::clone(owner))
+            .unwrap_or_default(),
         pause: None,
         entry: std::mem::take(&mut usage.entry),
     };
@@ -161,7 +195,9 @@ struct CountedBody {
     allowance: Arc<Allowance>,
     /// The claim for the bytes that the body had in memory when the handler returned it, and has not passed on yet.
     kept: Claim,
-    may_pause: bool,
+    is_stream: bool,
+    /// See [`PausesItself`].
+    pauses_itself: Weak<()>,
     pause: Option<BoxFuture<'static, Result<Claim, Full>>>,
     entry: Entry,
 }
@@ -170,28 +206,26 @@ impl CountedBody {
     /// Waits until the tenant has room for another chunk.
     fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Claim>, Full>> {
         self.allowance.usage.lock().output = if self.kept.amount() > 0 { Output::KeptChunk } else { Output::NewChunk };
-        if self.pause.is_none() && (!self.may_pause || has_room(&self.allowance)) {
+        let may_pause = self.is_stream && self.pauses_itself.strong_count() == 0;
+        if self.pause.is_none() && (!may_pause || has_room(&self.allowance)) {
             return Poll::Ready(Ok(None));
         }
 
-        let pause =
-            self.pause.get_or_insert_with(|| wait_for_room(Arc::clone(&self.allowance), Instant::now()).boxed());
+        let begin_pause = || wait_for_room(Arc::clone(&self.allowance), Instant::now() + PAUSE_MAX).boxed();
+        let pause = self.pause.get_or_insert_with(begin_pause);
         let waited = ready!(pause.poll_unpin(context));
         self.pause = None;
         Poll::Ready(waited.map(Some))
     }
 
     fn count_chunk(&mut self, chunk: Bytes) -> Bytes {
-        let left = self.kept.amount().saturating_sub(chunk.len());
-        let counted = if chunk.len() > SHORT_BYTES {
-            let claim = self.allowance.gate.responses.begin_claim(self.kept.holder());
-            UnreadChunks::follow(&self.allowance.gate.unread, chunk, claim, self.entry.disconnect.clone())
-        } else {
-            chunk
-        };
+        if chunk.len() <= SHORT_BYTES {
+            self.kept.shrink_to(self.kept.amount().saturating_sub(chunk.len()));
+            return chunk;
+        }
 
-        self.kept.shrink_to(left);
-        counted
+        let claim = self.kept.split_off(chunk.len());
+        UnreadChunks::follow(&self.allowance.gate.unread, chunk, claim, self.entry.disconnect.clone())
     }
 }
 

@@ -214,6 +214,58 @@ async fn unread_responses_stop_only_their_tenant() {
     assert!(chunks.next().await.is_some());
 }
 
+/// Clients come one after the other, and take their response from the gate without reading it.
+#[tokio::test]
+async fn unread_responses_stay_within_their_pool_for_every_holder() {
+    const BYTES: usize = 200 << 10;
+    let zeros = Bytes::from(vec![0; BYTES + 2_000]);
+    let holders = [Holder::operators(), Holder::heartbeats_of("a"), Holder::tenant("a"), Holder::anonymous()];
+
+    for (holder, is_stream) in holders.iter().flat_map(|holder| [(holder, false), (holder, true)]) {
+        let gate = open_gate();
+        let mut unread = Vec::new();
+        for start in 0..2_000 {
+            // Each chunk has an address of its own, since equal chunks count once.
+            let chunk = zeros.slice(start..start + BYTES);
+            let holder = holder.clone();
+            let work = async move {
+                identify(&holder, TenantState::Active).await.expect("room");
+                let chunks = futures::stream::iter([Ok::<_, Problem>(chunk.clone())]);
+                if is_stream { Body::from_stream(chunks) } else { Body::from(chunk) }
+            };
+            let Ok(response) = serve(&gate, "", work).await else { break };
+            unread.push(response.into_body().into_data_stream().next().now_or_never());
+        }
+
+        let used = gate.responses.measure().used;
+        assert!(used > RESPONSES.size.share / 2, "{holder:?} has only {used}");
+        assert!(used <= RESPONSES.size.most() + RESPONSES.size.reserve / 2, "{holder:?} has {used}");
+    }
+}
+
+#[tokio::test]
+async fn a_large_response_leaves_room_to_smaller_ones() {
+    let gate = open_gate();
+    let _unread = gate.responses.try_take(&Holder::tenant("a"), RESPONSES.size.most() - MIB).expect("room");
+
+    let work = async {
+        assert!(check_room(MIB / 2).is_err());
+        assert!(check_room(MIB / 32).is_ok());
+        assert!(take_spare_room(1).is_none());
+    };
+
+    assert_eq!(code(serve(&gate, "a", work).await), 200);
+}
+
+#[tokio::test]
+async fn watches_leave_some_open_requests_to_others() {
+    let gate = open_gate();
+    let _open = gate.requests.try_take(&Holder::tenant("a"), REQUESTS.size.most() - SPARE_REQUESTS).expect("room");
+
+    assert_eq!(code(serve(&gate, "a", async { assert!(check_spare_requests().is_err()) }).await), 200);
+    assert_eq!(code(serve(&gate, "b", async { assert!(check_spare_requests().is_ok()) }).await), 200);
+}
+
 #[tokio::test]
 async fn only_overdue_connections_of_large_holders_are_closed() {
     let gate = open_gate();

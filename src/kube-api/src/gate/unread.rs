@@ -13,8 +13,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quilt_shares::{Claim, Holder, Pool};
 
-/// A client has this long to read a chunk, and a second more for each [`BYTES_PER_SECOND`].
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// While the pool is full, a client has this long to read a chunk, and a second more for each [`BYTES_PER_SECOND`]. The
+/// time is short, because the other lists and watches of its tenant stand still meanwhile.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const BYTES_PER_SECOND: u64 = 128 << 10;
 
 /// A request extension that closes the connection of the request at once.
@@ -38,7 +39,7 @@ pub(super) struct UnreadChunks {
 
 impl UnreadChunks {
     /// Wraps `bytes`, so that they count against the pool until the connection has dropped the last of them. `claim`
-    /// must be empty, and is grown to their length.
+    /// has the room that was taken for them, if any, and is grown to their length.
     pub(super) fn follow(all: &Arc<Mutex<Self>>, bytes: Bytes, claim: Claim, connection: Option<Disconnect>) -> Bytes {
         let time = READ_TIMEOUT + Duration::from_secs(bytes.len() as u64 / BYTES_PER_SECOND);
 
@@ -52,7 +53,7 @@ impl UnreadChunks {
         let buffer = (claim.holder().clone(), bytes.as_ptr().addr(), bytes.len());
         let (claim, connections) = unread.buffers.entry(buffer.clone()).or_insert((claim, 0));
         if *connections == 0 {
-            claim.overdraw(bytes.len());
+            claim.overdraw(bytes.len() - claim.amount());
         }
         *connections += 1;
 

@@ -13,6 +13,8 @@ use http_body::Body as _;
 pub(crate) const LARGE_BYTES: usize = 128 << 10;
 /// The size of the pieces that are compressed at a time. Between two pieces the thread serves other requests.
 const PIECE_BYTES: usize = 128 << 10;
+/// About the memory of an encoder, with its input.
+const ENCODER_BYTES: usize = 512 << 10;
 
 /// A response extension that marks a response of unknown length as large enough to compress.
 #[derive(Clone, Copy, Debug)]
@@ -36,17 +38,25 @@ fn is_zero_quality(parameter: &str) -> bool {
     quality.is_some_and(|quality| quality <= 0.0)
 }
 
-/// Compresses a response if it is large and not compressed already. The client can decompress each piece as soon as it
-/// arrives.
-pub(crate) fn compress(response: Response<Body>) -> Response<Body> {
+/// Compresses a response if it is large and not compressed already, and if `take_memory` grants the bytes that the
+/// encoder keeps. The client can decompress each piece as soon as it arrives.
+pub(crate) fn compress<M: Send + 'static>(
+    response: Response<Body>,
+    take_memory: impl FnOnce(usize) -> Option<M>,
+) -> Response<Body> {
     let length = response.body().size_hint().exact();
     let is_large = length.is_some_and(|length| length > LARGE_BYTES as u64);
     let is_marked = response.extensions().get::<Large>().is_some();
     if !(is_large || is_marked) || response.headers().contains_key(CONTENT_ENCODING) {
         return response;
     }
+    let Some(memory) = take_memory(ENCODER_BYTES) else { return response };
 
-    let mut response = response.map(|body| Body::from_stream(gzip(body.into_data_stream())));
+    let keep_memory = move |piece| {
+        let _kept = &memory;
+        piece
+    };
+    let mut response = response.map(|body| Body::from_stream(gzip(body.into_data_stream()).map(keep_memory)));
     let headers = response.headers_mut();
     headers.remove(CONTENT_LENGTH);
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
@@ -128,14 +138,17 @@ mod tests {
     #[tokio::test]
     async fn large_responses_are_compressed() {
         let text = "Kubernetes ".repeat(LARGE_BYTES);
-        let small = compress(Response::new(Body::from("small")));
+        let small = compress(Response::new(Body::from("small")), Some);
         assert!(!small.headers().contains_key(CONTENT_ENCODING));
 
         let mut ready = Response::new(Body::from(text.clone()));
         ready.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("br"));
-        assert_eq!(compress(ready).headers()[CONTENT_ENCODING], "br");
+        assert_eq!(compress(ready, Some).headers()[CONTENT_ENCODING], "br");
 
-        let large = compress(Response::new(Body::from(text.clone())));
+        let without_memory = compress(Response::new(Body::from(text.clone())), |_| None::<()>);
+        assert!(!without_memory.headers().contains_key(CONTENT_ENCODING));
+
+        let large = compress(Response::new(Body::from(text.clone())), Some);
         assert_eq!(large.headers()[CONTENT_ENCODING], "gzip");
         assert_eq!(large.headers()[VARY], "Accept-Encoding");
 
@@ -151,7 +164,7 @@ mod tests {
         let (sender, receiver) = tokio::sync::mpsc::channel::<Result<Bytes, std::io::Error>>(1);
         let mut response = Response::new(Body::from_stream(tokio_stream::wrappers::ReceiverStream::new(receiver)));
         response.extensions_mut().insert(Large);
-        let mut body = compress(response).into_body().into_data_stream();
+        let mut body = compress(response, Some).into_body().into_data_stream();
 
         sender.send(Ok(Bytes::from_static(b"first"))).await.expect("open");
         let sent = body.next().await.expect("a piece").expect("compressed");

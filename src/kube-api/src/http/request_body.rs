@@ -27,9 +27,13 @@ const DISCARDED_BYTES_MAX: u64 = 64 << 20;
 /// slow link.
 const BYTES_PER_SECOND: usize = 128 << 10;
 
+/// A body that announces at most this length takes less memory than its request, and is not counted. So large bodies
+/// cannot keep out Leases and heartbeats.
+const SHORT_BYTES: u64 = 4 << 10;
+
 pub(crate) const BODIES: PoolSpec = PoolSpec {
     name: "bodies",
-    holds: "the bytes of request bodies that have arrived, and headers above 16 KiB",
+    holds: "the bytes that have arrived of request bodies above 4 KiB, and headers above 16 KiB",
     unit: Unit::Bytes,
     size: Size { total: 136 << 20, share: 8 << 20, common: 64 << 20, reserve: 8 << 20 },
     beyond: "429",
@@ -86,6 +90,12 @@ impl BodyReader {
             return Err(BodyError::TooLarge { bytes_max });
         }
 
+        // Without this check, many large bodies would arrive side by side, and all be refused halfway.
+        let is_counted = body.size_hint().exact().is_none_or(|length| length > SHORT_BYTES);
+        if is_counted && announced > 0 && !self.pool.has_room(holder, announced) {
+            return Err(self.pool.refuse(holder).into());
+        }
+
         let expected = if announced > 0 { announced } else { bytes_max };
         let mut received = Received { bytes: Vec::new(), claim: self.pool.begin_claim(holder) };
         let began = Instant::now();
@@ -106,7 +116,9 @@ impl BodyReader {
                 // Announcing a length costs a client nothing, so the buffer grows only with the bytes that have
                 // arrived.
                 let grown = length.max(expected.min(length + length / 2));
-                received.claim.grow(grown - received.claim.amount())?;
+                if is_counted {
+                    received.claim.grow(grown - received.claim.amount())?;
+                }
                 received.bytes.reserve_exact(grown - received.bytes.len());
             }
             received.bytes.extend_from_slice(&data);
@@ -264,8 +276,10 @@ mod tests {
             assert!(refusal.to_string().contains("the pool 'bodies'"), "{refusal}");
         }
 
-        let small = reader.read(Body::from("small"), 8 << 10, &rude()).await.expect("room");
+        let rest = reader.pool.try_take(&rude(), reader.pool.spec().size.most() - held.len()).expect("room");
+        let small = reader.read(Body::from("small"), 8 << 10, &rude()).await.expect("it needs no room");
         assert_eq!(small, "small");
+        drop(rest);
 
         drop(held);
         assert_eq!(reader.read(unannounced(), 8 << 10, &rude()).await.expect("room again").len(), 6 << 10);

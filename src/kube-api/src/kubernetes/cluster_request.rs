@@ -20,6 +20,7 @@ use super::request::KubeRequest;
 use crate::access::authz::{self, Attributes};
 use crate::access::earlier_namespace::find_later_creation;
 use crate::access::identity::Identity;
+use crate::access::limits::QueuePlace;
 use crate::access::{Authorized, ClusterPath, Credentials, authorize};
 use crate::http::negotiate::{PatchType, patch_type};
 use crate::http::problem::{Problem, Refusal};
@@ -61,6 +62,8 @@ pub(crate) struct ClusterRequest {
     /// The connection, if the client asks to upgrade it to another protocol.
     pub(crate) upgrade: Option<OnUpgrade>,
     pub(crate) in_progress: Weak<InProgress>,
+    /// Where a list or a watch waits for more seats, if it turns out to be long.
+    pub(crate) place: Option<Box<QueuePlace>>,
 }
 
 impl ClusterRequest {

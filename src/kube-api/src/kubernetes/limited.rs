@@ -13,6 +13,7 @@ use http_body::Body as _;
 use quilt_objects::kinds::Kind;
 
 use super::cluster_request::ClusterRequest;
+use super::metrics_api;
 use super::subresources::{eviction, review, token_review};
 use super::verbs::delete;
 use crate::access::authz::{self, Attributes};
@@ -86,26 +87,30 @@ pub(crate) async fn admit(
     kind: Option<&Kind>,
     body: &mut Body,
 ) -> Result<Permit, Refused> {
-    let free = Ok(Permit::default());
     let limits = &request.api.limits;
 
     // Access reviews and token reviews are free: servers use them to authorize their own clients, and would stop
     // working if the reviews were refused.
     let is_free = |kind: &Kind| review::is_review(kind) || token_review::is_token_review(kind);
-    if !limits.apply_to(Some(request.cluster.id.as_str())) || kind.is_some_and(is_free) {
-        return free;
+    if kind.is_some_and(is_free) {
+        return Ok(Permit::default());
     }
 
-    let Some(mut class) = classify_resource_request(&request.attributes) else { return free };
-    let is_watch = class == Class::Watch;
-    if is_watch && request.query.flag("sendInitialEvents").unwrap_or(false) {
+    let Some(mut class) = classify_resource_request(&request.attributes) else { return Ok(Permit::default()) };
+    // A list of stored objects begins like a read, and takes more seats only if it is long.
+    let is_stored_list = class == Class::List && kind.is_some_and(|kind| !metrics_api::is_metrics(kind));
+    let seated_as = if is_stored_list { Class::Get } else { class };
+    if class == Class::Watch && request.query.flag("sendInitialEvents").unwrap_or(false) {
         class = Class::List;
     }
 
     let leases = kind.filter(|kind| kind.group == COORDINATION && kind.kind == "Lease" && kind.custom.is_none());
     let may_be_free = leases.is_some() && matches!(class, Class::Get | Class::Write);
     let writes = matches!(class, Class::Write | Class::Delete);
-    if writes && Box::pin(is_dry_run(request, kind, class, body)).await? {
+    if writes
+        && limits.apply_to(request.cluster.id.as_str())
+        && Box::pin(is_dry_run(request, kind, class, body)).await?
+    {
         class = if request.attributes.verb == "deletecollection" { Class::List } else { Class::Get };
     }
 
@@ -119,18 +124,31 @@ pub(crate) async fn admit(
         // `is_free` also deducts the bytes from what the sender may write for free.
         let is_free = !writes || limits.is_free(identity, bytes);
         if is_free {
-            return free;
+            return Ok(Permit::for_sign_of_life());
         }
     }
 
-    count(request, identity, class, is_watch).await
+    count(request, identity, class, seated_as).await
 }
 
-async fn count(request: &ClusterRequest, identity: &Identity, class: Class, is_watch: bool) -> Result<Permit, Refused> {
-    let is_by_administrator = Settings::is_ordinary(identity) && is_administrator(request, identity)?;
+async fn count(
+    request: &ClusterRequest,
+    identity: &Identity,
+    class: Class,
+    seated_as: Class,
+) -> Result<Permit, Refused> {
+    let limits = &request.api.limits;
     let cluster = request.cluster.id.as_str();
-    let namespace = request.namespace.as_str();
-    request.api.limits.admit(identity, Demand { cluster, namespace, class, is_watch, is_by_administrator }).await
+    let has_limits_of_user = Settings::is_ordinary(identity) && limits.apply_to(cluster);
+
+    let demand = Demand {
+        namespace: &request.namespace,
+        seated_as,
+        timeout: request.deadline,
+        is_by_administrator: has_limits_of_user && is_administrator(request, identity)?,
+        ..Demand::new(cluster, class)
+    };
+    limits.admit(identity, demand).await
 }
 
 /// Counts a request for a path without objects, if it has a class.
@@ -140,10 +158,8 @@ pub(crate) async fn admit_as(
     class: Option<Class>,
 ) -> Result<Permit, Refused> {
     match class {
-        Some(class) if request.api.limits.apply_to(Some(request.cluster.id.as_str())) => {
-            count(request, identity, class, false).await
-        }
-        _ => Ok(Permit::default()),
+        Some(class) => count(request, identity, class, class).await,
+        None => Ok(Permit::default()),
     }
 }
 

@@ -277,7 +277,10 @@ async fn receive_and_run(
 
     let body = if reads { Bytes::new() } else { request.read_body(body).await? };
     request.credentials.audit_event().received(&body);
-    let seat = permit.begin().await?;
+    if matches!(verb, "list" | "watch") {
+        request.place = permit.place().cloned().map(Box::new);
+    }
+    let seat = permit.begin_with_body(body.len()).await?;
     if let Some(in_progress) = request.in_progress.upgrade() {
         *in_progress.seat.lock() = seat;
     }

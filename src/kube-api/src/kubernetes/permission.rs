@@ -32,7 +32,8 @@ pub(crate) async fn lost(request: ClusterRequest, authorized: Authorized, mut at
     let ends_at = reviewed_token.and_then(external::ends_at);
 
     // The request is kept for a long time, so the parts that authorization does not need are dropped.
-    let mut request = ClusterRequest { headers: HeaderMap::new(), authorized: None, upgrade: None, ..request };
+    let mut request =
+        ClusterRequest { headers: HeaderMap::new(), authorized: None, upgrade: None, place: None, ..request };
     let mut guards = authorized.identity.guards;
 
     loop {

@@ -18,9 +18,11 @@ use tokio::time::Instant;
 
 use super::cluster_request::ClusterRequest;
 use super::field_manager;
+use crate::access::limits::ListSeats;
 use crate::access::{Authorized, author};
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
+use crate::store::candidates::Listing;
 use crate::store::cluster_kinds::DefinitionVersion;
 use crate::store::commit::{WriteOutcome, WritePlan};
 use crate::write::admission::configured;
@@ -49,6 +51,15 @@ impl DerefMut for KubeRequest {
 }
 
 impl KubeRequest {
+    /// Exchanges the seats of a read for those of a long list. Returns `None` for a request that takes no seats.
+    pub(crate) async fn take_list_seats(&self, listing: Listing) -> Result<Option<ListSeats>, Problem> {
+        let Some(place) = &self.place else { return Ok(None) };
+        if let Some(request) = self.in_progress.upgrade() {
+            *request.seat.lock() = None;
+        }
+        Box::pin(ListSeats::take(place, listing)).await.map(Some)
+    }
+
     /// Returns the conversion webhook of this kind, if it has one.
     pub(crate) fn conversion_hook(&self) -> Option<Hook> {
         let cluster = self.cluster.id.as_str();

@@ -109,13 +109,14 @@ impl Server {
             return Err(Abandoned);
         }
 
+        // On HTTP/2 the rest of the body is dropped before a refusal is delayed. Its buffered bytes would fill the window
+        // of the connection, and hold up the other requests there.
+        let rest = unread.take().filter(|_| must_discard);
         let mut response = measured.finish(response);
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
             Box::pin(self.api.limits.delay_refusal()).await;
         }
-        if let Some(rest) = unread.take()
-            && must_discard
-        {
+        if let Some(rest) = rest {
             let must_close = discard(rest).await;
             if must_close {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

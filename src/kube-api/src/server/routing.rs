@@ -44,7 +44,7 @@ pub(super) async fn serve(api: &Arc<Api>, mut request: Request<Body>, labels: &M
     if wants_protobuf {
         response = Box::pin(protobuf::convert(response)).await;
     }
-    if gzip { compress(response) } else { response }
+    if gzip { compress(response, crate::gate::take_spare_room) } else { response }
 }
 
 /// Routes a request. Sets `login` to the kind of the credential, unless the request needs none.
@@ -144,5 +144,6 @@ fn build_request(
         authorized: None,
         upgrade: parts.extensions.remove(),
         in_progress: Weak::new(),
+        place: None,
     })
 }

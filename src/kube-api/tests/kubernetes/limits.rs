@@ -15,7 +15,7 @@ use quilt_kube_api::store::tenant_policy::{TenantPolicy, enforcement_key};
 use quilt_proto::{Key, Op, Txn};
 use serde_json::{Value, json};
 
-use crate::support::{OTHER, Plane, TENANT, TestResponse, config_map};
+use crate::support::{ADMIN, OTHER, Plane, TENANT, TestResponse, config_map};
 
 const MAPS: &str = "/clusters/c1/api/v1/namespaces/default/configmaps";
 const LEASES: &str = "/clusters/c1/apis/coordination.k8s.io/v1/namespaces/default/leases";
@@ -324,6 +324,61 @@ async fn full_lists_keep_nobody_out() {
     for body in futures::future::join_all(bodies).await {
         let list: Value = serde_json::from_slice(&body.expect("a body").to_bytes()).expect("JSON");
         assert_eq!(list["items"].as_array().map(Vec::len), Some(50));
+    }
+}
+
+/// Lists whose clients read on keep their seats, whoever sends them and in whichever form. One more is refused before
+/// its first byte, while a get and a short list are served.
+#[tokio::test]
+async fn lists_beyond_the_seats_are_refused_for_every_sender() {
+    const WATCH: &str = "&watch=true&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
+    let table = "application/json;as=Table;g=meta.k8s.io;v=v1";
+    let forms = [("", "application/json"), ("", table), ("", "application/vnd.kubernetes.protobuf"), (WATCH, "*/*")];
+    let senders = [
+        (ADMIN, None),
+        (TENANT, None),
+        (ADMIN, Some(("system:serviceaccount:default:robot", "system:serviceaccounts"))),
+        (ADMIN, Some(("system:node:n", "system:nodes"))),
+    ];
+
+    for is_enabled in [true, false] {
+        let plane = limited_plane(json!({"enabled": is_enabled})).await;
+        for number in 0..60 {
+            plane.post(MAPS, &config_map(&format!("m{number}"))).await.expect(201);
+        }
+
+        for ((key, acting_as), (query, accept)) in
+            senders.into_iter().flat_map(|sender| forms.map(|form| (sender, form)))
+        {
+            let send = async |rest: &str| {
+                let mut request = Request::get(format!("{MAPS}{rest}")).header("accept", accept);
+                if let Some((user, group)) = acting_as {
+                    request = request.header("impersonate-user", user).header("impersonate-group", group);
+                }
+                let request = request.header("authorization", format!("Bearer {key}"));
+                plane.send(request.body(Body::empty()).expect("a request")).await
+            };
+
+            // Lists come faster than their clients are found to be slow, and each is refused unless it begins at once.
+            let list = format!("?timeout=1ms{query}");
+            let mut begun = Vec::new();
+            let refused = loop {
+                let responses = futures::future::join_all((0..=begun.len()).map(|_| send(&list))).await;
+                let (served, refused): (Vec<_>, Vec<_>) = responses.into_iter().partition(|list| list.status() == 200);
+                // On a busy host, the read of the state can take longer than that timeout.
+                assert!(refused.iter().all(|list| matches!(list.status().as_u16(), 429 | 503)), "{refused:?}");
+                begun.extend(served);
+                assert!(begun.len() < 1_000, "{key} as {acting_as:?} begins any number of lists in {accept}");
+                if let Some(refused) = refused.into_iter().find(|list| list.status() == 429) {
+                    break refused;
+                }
+            };
+
+            assert_eq!(refused.headers()["retry-after"], "1");
+            for short in ["/m0", "?fieldSelector=metadata.name%3Dm0"] {
+                assert_eq!(send(short).await.status(), 200);
+            }
+        }
     }
 }
 

@@ -46,9 +46,8 @@ pub(super) async fn admit(
             // run, which counts as a read.
             if let Some(class) = class
                 && *route != Route::Apply
-                && limits.apply_to(None)
             {
-                let permit = count(call, &identity, class, standing).await?;
+                let permit = count(call, &identity, Demand::new("", class), standing).await?;
                 if !waits_for_bucket(route) {
                     return Ok(permit);
                 }
@@ -58,7 +57,7 @@ pub(super) async fn admit(
             check_sender(call, route, parts).await?;
             limits.identify_agent(route.cluster().unwrap_or_default(), Purpose::Other).await?;
         }
-        Credential::NodeToken => admit_node(quilt, call, route, parts, class, standing).await?,
+        Credential::NodeToken => return admit_node(quilt, call, route, parts, class, standing).await,
     }
 
     Ok(Permit::default())
@@ -71,7 +70,7 @@ const fn waits_for_bucket(route: &Route<'_>) -> bool {
     matches!(route, Route::VolumeBackups { .. } | Route::UndeleteBackups { .. } | Route::EraseBackups { .. })
 }
 
-/// Admits a request of a node. Nodes take no seats, so that they never wait for the users of their tenant.
+/// Admits a request of a node. Heartbeats and long polls take no seats.
 async fn admit_node(
     quilt: &Quilt,
     call: &Call<'_>,
@@ -79,7 +78,7 @@ async fn admit_node(
     parts: &Parts,
     class: Option<Class>,
     standing: &mut Standing,
-) -> Result<(), Problem> {
+) -> Result<Permit, Problem> {
     let Route::Agent { cluster, node, verb } = *route else { return Err(refuse::unauthorized()) };
     let limits = &call.api.limits;
     let purpose = if verb == AgentVerb::Heartbeat { Purpose::Heartbeat } else { Purpose::Other };
@@ -87,7 +86,7 @@ async fn admit_node(
     // A *usual* heartbeat has the token with which its node's last heartbeat was accepted, a few seconds ago. So skip
     // the check of the token here. It is checked later, in one batch with the heartbeats of many other nodes.
     if quilt.is_usual_heartbeat(call, route, parts) {
-        return limits.identify_agent(cluster, purpose).await;
+        return limits.identify_agent(cluster, purpose).await.map(|()| Permit::default());
     }
 
     // The full check of the sender reads the Node, which can be large. So if this replica knows the node's token, the
@@ -101,15 +100,17 @@ async fn admit_node(
         check_sender(call, route, parts).await?;
     }
 
-    if class == Some(Class::Watch) {
+    let Some(class) = class else { return Ok(Permit::default()) };
+    // The list of a node's peers comes from an index, and is usually unchanged.
+    let seated_as = if class == Class::List { Class::Get } else { class };
+    let demand = Demand { seated_as, is_by_agent: true, ..Demand::new("", class) };
+    let permit = count(call, &node_identity(cluster, node), demand, standing).await?;
+
+    if class == Class::Watch {
         gate::mark_long_lived();
+        return Ok(Permit::default());
     }
-    if let Some(class) = class
-        && limits.apply_to(Some(cluster))
-    {
-        count(call, &node_identity(cluster, node), class, standing).await?;
-    }
-    Ok(())
+    Ok(permit)
 }
 
 /// Counts the requests whose rate limit class depends on their body.
@@ -124,7 +125,7 @@ pub(super) async fn admit_body(
     standing: &mut Standing,
 ) -> Result<Option<Permit>, Problem> {
     let limits = &call.api.limits;
-    let is_bounded = |cluster| limits.apply_to(Some(cluster));
+    let is_bounded = |cluster| limits.apply_to(cluster);
 
     let (identity, stored) = match *route {
         Route::Apply => {
@@ -143,7 +144,7 @@ pub(super) async fn admit_body(
 
     let sent: usize = body.iter().filter(|(name, _)| *name != METRICS).map(|(_, value)| value.to_string().len()).sum();
     if !limits.is_free(&identity, stored + sent) {
-        count(call, &identity, Class::Write, standing).await?;
+        count(call, &identity, Demand::new("", Class::Write), standing).await?;
     }
     Ok(None)
 }
@@ -159,17 +160,19 @@ fn node_identity(cluster: &str, node: &str) -> Identity {
 }
 
 async fn count_tenant(call: &Call<'_>, class: Class, standing: &mut Standing) -> Result<Permit, Problem> {
-    if !call.api.limits.apply_to(None) {
-        return Ok(Permit::default());
-    }
     let tenant = call.check(|view| call.tenant(view)).await?;
-    count(call, &tenant.identity(), class, standing).await
+    count(call, &tenant.identity(), Demand::new("", class), standing).await
 }
 
 /// Counts a request against the limits of `identity`, and copies the state of that limit to `standing`.
-async fn count(call: &Call<'_>, identity: &Identity, class: Class, standing: &mut Standing) -> Result<Permit, Problem> {
-    // No cluster is passed, because these identities name their tenant or their cluster themselves.
-    match call.api.limits.admit(identity, Demand::new("", class)).await {
+/// `demand` names no cluster, because these identities name their tenant or their cluster themselves.
+async fn count(
+    call: &Call<'_>,
+    identity: &Identity,
+    demand: Demand<'_>,
+    standing: &mut Standing,
+) -> Result<Permit, Problem> {
+    match call.api.limits.admit(identity, demand).await {
         Ok(permit) => {
             standing.clone_from(permit.standing());
             Ok(permit)

@@ -2,7 +2,7 @@
 //!
 //! Each user, and each tenant as a whole, has a *budget* of requests for each window of time (by default a minute),
 //! which all replicas share. Each replica also has a number of *seats*, which bounds the requests that it works on at
-//! once. Operators and the control plane itself have no limits.
+//! once. Operators have no budget, but take seats like everybody else, also while the limits are off.
 //!
 //! The order of a request is: authenticate, authorize, count against the budgets, receive the body, wait for a seat,
 //! work. Start with `permit`, which takes these steps. `budgets`, `share` and `ledger` distribute a budget among the
@@ -13,6 +13,7 @@ mod change;
 mod class;
 mod free_writes;
 mod ledger;
+mod list_seats;
 mod owners;
 mod permit;
 mod queue;
@@ -37,9 +38,10 @@ use quilt_shares::{Pool, PoolSpec, Size, Unit};
 pub use self::change::{ChangeError, change};
 pub use self::class::Class;
 pub(crate) use self::class::classify_resource_request;
+pub(crate) use self::list_seats::ListSeats;
 pub use self::permit::{Demand, Permit, Purpose};
-pub(crate) use self::queue::SEATS;
 pub use self::queue::Working;
+pub(crate) use self::queue::{QueuePlace, SEATS};
 pub use self::settings::{Rule, Settings};
 pub use self::standing::{Refused, Standing};
 
@@ -105,13 +107,10 @@ impl Limits {
         }
     }
 
-    /// Whether requests for a cluster may count against a limit. `None` stands for any cluster.
-    pub fn apply_to(&self, cluster: Option<&str>) -> bool {
-        let has_limit = |cluster| {
-            let owner = self.owners.find_tenant(cluster, || self.replica.own_view());
-            owner.is_some_and(|tenant| self.limit_of(&tenant).is_some())
-        };
-        self.in_force().is_some() || cluster.is_none_or(has_limit)
+    /// Whether requests for a cluster may count against a limit.
+    pub fn apply_to(&self, cluster: &str) -> bool {
+        let find_owner = || self.owners.find_tenant(cluster, || self.replica.own_view());
+        self.in_force().is_some() || find_owner().is_some_and(|tenant| self.limit_of(&tenant).is_some())
     }
 
     /// Returns the limit of a tenant as a whole. It does not depend on the settings, which are about users.

@@ -1,26 +1,26 @@
 //! [`Permit`]: admits a request under the limits of its user and tenant.
 //!
 //! A request first counts against the *budgets* of requests per minute. A watch then counts among its user's open
-//! watches. Any other request waits for *seats*, which bound how much a replica works on at once.
+//! watches. Any other request waits for *seats*, which bound how much work a replica has begun.
 //!
 //! The *gate* (`crate::gate`) limits the memory and CPU time of each tenant's requests. It also limits the bytes of
 //! responses that a tenant's clients have not read yet: a tenant below that limit has *room*.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use futures::StreamExt;
 use http::Response;
-use http_body::Body as _;
 use quilt_objects::rules::system_objects::JOINING_NODES;
 use quilt_raft::Stage;
-use quilt_shares::{Claim, Full, Holder};
+use quilt_shares::{Claim, Holder};
 use quilt_values::status::Status;
 use tokio::time::Instant;
 
 use super::Limits;
 use super::class::Class;
-use super::queue::{SeatQueue, SeatRequest, Working};
+use super::queue::{QueuePlace, QueuedUser, Weight, Working};
 use super::settings::Settings;
 use super::share::Limit;
 use super::standing::{LimitOwner, Refused, Standing};
@@ -35,6 +35,8 @@ use crate::store::directory;
 const KEY_DIGITS: usize = 16;
 /// The index of the name among the parts of a record's storage key, which are separated by zero bytes.
 const NAME_PART: usize = 4;
+/// The time after which a client is taken to give up, unless its request names a timeout.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The facts about a request that the limits need.
 #[derive(Clone, Copy, Debug)]
@@ -43,14 +45,26 @@ pub struct Demand<'a> {
     pub cluster: &'a str,
     pub namespace: &'a str,
     pub class: Class,
-    pub is_watch: bool,
+    /// The class by which the request takes seats. A watch that counts as a list still has [`Class::Watch`] here.
+    pub seated_as: Class,
+    pub timeout: Duration,
+    /// Whether the sender is the agent of a node. A replica takes the reports of many agents at once.
+    pub is_by_agent: bool,
     /// Whether the user's RBAC roles allow everything in the cluster.
     pub is_by_administrator: bool,
 }
 
 impl<'a> Demand<'a> {
     pub const fn new(cluster: &'a str, class: Class) -> Self {
-        Self { cluster, namespace: "", class, is_watch: false, is_by_administrator: false }
+        Self {
+            cluster,
+            namespace: "",
+            class,
+            seated_as: class,
+            timeout: TIMEOUT,
+            is_by_agent: false,
+            is_by_administrator: false,
+        }
     }
 }
 
@@ -78,12 +92,7 @@ pub struct Permit {
     /// The request's place in the queue for seats. `None` for requests that never wait.
     place: Option<QueuePlace>,
     watch: Option<Claim>,
-}
-
-/// The queue in which a request waits for seats, and how it waits there.
-struct QueuePlace {
-    queue: Arc<SeatQueue>,
-    waiting: SeatRequest,
+    is_sign_of_life: bool,
 }
 
 impl Limits {
@@ -110,50 +119,53 @@ impl Limits {
 
     /// Counts a request of `identity` against its limits, and returns the permit to serve it.
     pub async fn admit(self: &Arc<Self>, identity: &Identity, demand: Demand<'_>) -> Result<Permit, Refused> {
-        if matches!(identity.kind, IdentityKind::Admin | IdentityKind::ControlPlane) {
-            return Ok(Permit::default());
+        let place = QueuePlace::new(&self.queue, demand.seated_as, demand.timeout);
+        match identity.kind {
+            IdentityKind::ControlPlane => return Ok(Permit::default()),
+            IdentityKind::Admin => return Ok(Permit { place: Some(place), ..Permit::default() }),
+            _ => {}
         }
 
         let settings = self.in_force();
+        let settings = settings.as_deref();
         let user = budget_user(identity);
         let tenant = self.tenant(identity, demand.cluster);
-        let standing = self.count(settings.as_deref(), identity, &user, tenant.as_ref(), &demand).await?;
+        let standing = self.count(settings, identity, &user, tenant.as_ref(), &demand).await?;
 
-        let mut permit = Permit { standing, ..Permit::default() };
-        let Some(settings) = settings else { return Ok(permit) };
+        let watch = match settings {
+            Some(settings) if demand.seated_as == Class::Watch => match self.count_watch(settings, identity, &user) {
+                Ok(watch) => Some(watch),
+                Err(problem) => return Err(Refused { problem, standing }),
+            },
+            _ => None,
+        };
 
-        if demand.is_watch {
-            let limit = settings.watches_of(identity);
-            let mut watch = self.watches.begin_claim(&Holder::tenant(user));
-            watch.overdraw(1);
-            if self.watches.held_by(watch.holder()) > limit as usize {
-                let message = format!(
-                    "{} has {limit} open watches, which is the limit. \
-                     An operator can raise it: quiltd operator limits set --watches N",
-                    identity.user
-                );
-                return Err(Refused {
-                    problem: Status::too_many_requests(message, 1).into(),
-                    standing: permit.standing,
-                });
-            }
-            permit.watch = Some(watch);
-        } else {
-            let goes_first = Settings::exempts(identity) || Settings::is_system(identity);
-            let waiting = SeatRequest {
-                // Seats are shared by tenant first, so more clusters or users give a tenant no larger share of a
-                // replica.
-                tenant: tenant.map_or_else(Holder::anonymous, Holder::tenant),
-                user: (!goes_first).then(|| Holder::tenant(user)),
-                seats: count_seats(demand.class),
-                queue: settings.queue,
-                is_list: demand.class == Class::List,
-            };
-            let queue = Arc::clone(&self.queue);
-            permit.place = Some(QueuePlace { queue, waiting });
+        let goes_first = Settings::exempts(identity) || Settings::is_system(identity);
+        let waiting_max = settings.map_or_else(|| Settings::default().queue, |settings| settings.queue) as usize;
+        let place = QueuePlace {
+            // Seats are shared by tenant first, so more clusters or users give a tenant no larger share of a replica.
+            tenant: tenant.map_or_else(Holder::anonymous, Holder::tenant),
+            user: (!goes_first).then(|| QueuedUser { holder: Holder::tenant(user), waiting_max }),
+            weight: if settings.is_some() && !demand.is_by_agent { Weight::Limited } else { Weight::Light },
+            ..place
+        };
+        Ok(Permit { standing, place: Some(place), watch, is_sign_of_life: false })
+    }
+
+    /// Counts a watch among the open watches of `user`.
+    fn count_watch(&self, settings: &Settings, identity: &Identity, user: &Arc<str>) -> Result<Claim, Problem> {
+        let limit = settings.watches_of(identity);
+        let watch = self.watches.try_take(&Holder::tenant(Arc::clone(user)), 1)?;
+        if self.watches.held_by(watch.holder()) <= limit as usize {
+            return Ok(watch);
         }
 
-        Ok(permit)
+        let message = format!(
+            "{} has {limit} open watches, which is the limit. \
+             An operator can raise it: quiltd operator limits set --watches N",
+            identity.user
+        );
+        Err(Status::too_many_requests(message, 1).into())
     }
 
     /// Whether a write of this many bytes to a Lease, or a heartbeat, is exempt from the budgets. Each user may write a
@@ -236,17 +248,6 @@ impl Limits {
     }
 }
 
-/// Returns the seats that a request takes. A read keeps a CPU busy while it runs, and a list does so for long. So a
-/// list takes many seats: if the lists of one tenant used all CPUs, other requests would wait while each chunk of those
-/// lists is produced.
-const fn count_seats(class: Class) -> usize {
-    match class {
-        Class::List => 64,
-        Class::Get => 4,
-        Class::Write | Class::Delete | Class::Watch => 1,
-    }
-}
-
 /// Returns the name under which the budgets of `identity` are kept. Users with the same name in different clusters or
 /// tenants have separate budgets, and so has each API key of a tenant.
 fn budget_user(identity: &Identity) -> Arc<str> {
@@ -271,13 +272,34 @@ impl Permit {
         &self.standing
     }
 
+    /// Returns the permit for a small request by which a node or a controller shows that it is alive. It waits for
+    /// nothing: its response is too short to need room.
+    pub(crate) fn for_sign_of_life() -> Self {
+        Self { is_sign_of_life: true, ..Self::default() }
+    }
+
+    pub(crate) const fn place(&self) -> Option<&QueuePlace> {
+        self.place.as_ref()
+    }
+
     /// Waits until the replica can work on the request. The result holds the seats, and has to be kept during the work.
     pub async fn begin(&self) -> Result<Option<Working>, Problem> {
+        self.begin_with_body(0).await
+    }
+
+    /// Waits like [`Permit::begin`], for a request that takes more seats if its body is large.
+    pub(crate) async fn begin_with_body(&self, bytes: usize) -> Result<Option<Working>, Problem> {
+        // A watch waits only once it is known whether it begins with a long list.
+        let place = self.place.as_ref();
+        if self.is_sign_of_life || place.is_some_and(|place| place.class == Class::Watch) {
+            return Ok(None);
+        }
+
         let _stage = Stage::Queue.enter();
-        let mut first_wait = None;
+        let until = Instant::now() + place.map_or(TIMEOUT / 2, |place| place.patience);
         loop {
-            let working = match &self.place {
-                Some(place) => Some(place.queue.begin(&place.waiting).await?),
+            let working = match place {
+                Some(place) => Some(place.take_seats(bytes, until).await?),
                 None => None,
             };
             if gate::has_room() {
@@ -287,62 +309,22 @@ impl Permit {
             // Release the seats while waiting for room. Room is freed when the tenant's lists are sent to their end,
             // and those lists need seats for their remaining chunks.
             drop(working);
-            gate::wait_for_room(*first_wait.get_or_insert_with(Instant::now)).await?;
+            gate::wait_for_room(until).await?;
             tokio::task::yield_now().await;
         }
     }
 
     /// Adds the rate-limit headers to the response. For as long as the body is sent, a watch counts among its user's
-    /// open watches, and a list takes seats for each chunk.
+    /// open watches.
     pub fn finish(self, mut response: Response<Body>, now_ms: u64) -> Response<Body> {
         self.standing.show(&mut response, now_ms);
 
-        if !response.status().is_success() {
-            return response;
-        }
-
-        if let Some(watch) = self.watch {
-            return response.map(|body| {
-                Body::from_stream(body.into_data_stream().map(move |chunk| {
-                    let _open = &watch;
-                    chunk
-                }))
-            });
-        }
-
-        match self.place.filter(|place| place.waiting.is_list && response.body().size_hint().exact().is_none()) {
-            Some(place) => {
-                response.extensions_mut().insert(gate::PausesItself);
-                response.map(|body| send_chunks_in_turns(body, place))
-            }
-            None => response,
-        }
+        let Some(watch) = self.watch.filter(|_| response.status().is_success()) else { return response };
+        response.map(|body| {
+            Body::from_stream(body.into_data_stream().map(move |chunk| {
+                let _open = &watch;
+                chunk
+            }))
+        })
     }
-}
-
-/// Makes each chunk of a list wait for seats. While the client receives a chunk, other requests can begin.
-fn send_chunks_in_turns(body: Body, mut place: QueuePlace) -> Body {
-    // The response has begun, so a full queue must not refuse it any more.
-    place.waiting.queue = u32::MAX;
-    let chunks = body.into_data_stream();
-    Body::from_stream(futures::stream::try_unfold((chunks, place), |(mut chunks, place)| async move {
-        let _turn = wait_for_turn(&place).await.map_err(axum::Error::new)?;
-        let chunk = chunks.next().await.transpose()?;
-        Ok::<_, axum::Error>(chunk.map(|chunk| (chunk, (chunks, place))))
-    }))
-}
-
-/// Waits for the seats for a chunk. If the list also had to wait for room, also returns the claim that reserves that
-/// room for the chunk.
-async fn wait_for_turn(place: &QueuePlace) -> Result<(Option<Working>, Option<Claim>), Full> {
-    let working = place.queue.begin(&place.waiting).await.ok();
-    if gate::has_room() {
-        return Ok((working, None));
-    }
-
-    // Release the seats while waiting for room. Room is freed when the tenant's other lists are sent to their end, and
-    // those lists need seats for their remaining chunks.
-    drop(working);
-    let room = gate::wait_for_room(Instant::now()).await?;
-    Ok((place.queue.begin(&place.waiting).await.ok(), room))
 }

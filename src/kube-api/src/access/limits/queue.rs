@@ -1,57 +1,89 @@
-//! [`SeatQueue`]: limits how many requests a replica works on at once. A request takes a number of *seats* that depends
-//! on its cost.
+//! [`SeatQueue`]: limits how much work a replica has begun. A request takes a number of *seats* that depends on its
+//! cost, and keeps them until that work is done.
 //!
 //! Tenants share the seats of a replica, and users share the seats of their tenant. So a tenant gets no more by having
-//! more users.
+//! more users. The long lists of a user wait apart from its other requests, which therefore never wait for them.
+//!
+//! Requests begin in the order of their arrival. One that would spend half of its timeout in the queue is refused, and
+//! that happens on its arrival as soon as the pace of the queue is known. So under overload, the work that begins also
+//! ends in time.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use parking_lot::Mutex;
-use quilt_shares::{Claim, Holder, Pool, PoolSpec, Size, Unit};
+use quilt_shares::{Claim, Holder, Pool, PoolSpec, Precedence, Size, Unit};
 use quilt_values::status::Status;
+use tokio::time::Instant;
 
-use crate::gate::{Gate, WAIT_MAX};
+use super::class::Class;
+use crate::gate::Gate;
 use crate::http::problem::Problem;
 
 pub(crate) const SEATS: PoolSpec = PoolSpec {
     name: "seats",
-    holds: "requests of users that are worked on, for every two cores. A write takes 1, a read 4, and a list 48",
+    holds: "requests that have begun, by [their cost](rate-limits.md#seats), for every two cores",
     unit: Unit::Count,
-    size: Size { total: 1_024, share: 64, common: 0, reserve: 0 },
-    beyond: "requests wait for 10 s, then 429",
+    size: Size { total: 20_480, share: 1_280, common: 0, reserve: 0 },
+    beyond: "requests wait for up to 5 s; 429 if they would not end in time",
 };
+
+/// The seats of a long list. A user has enough for four, which keep two cores busy. More would only slow each other
+/// down.
+const LIST_SEATS: usize = 192;
+const READ_SEATS: usize = 4;
+/// A request takes at least one seat for this many bytes of its body.
+const BYTES_PER_SEAT: usize = 8 << 10;
+/// The most requests of a tenant's system components, or of the operators, that may wait. It bounds their memory.
+const SYSTEM_WAITING_MAX: usize = 4_096;
 
 /// When `SeatQueue::users` has this many entries, the tenants without requests are removed from it.
 const TENANTS_KEPT: usize = 1_000;
-
-/// A user with this many waiting requests counts as flooding the replica.
+/// A user with this many waiting lists counts as flooding the replica.
 const FLOOD: usize = 16;
-/// The pause before each chunk of a flooding user's list, while another tenant uses the replica. Without the pause, the
-/// thread would keep its CPU for milliseconds at a time, and all other threads on that CPU would wait.
-const PAUSE: Duration = Duration::from_millis(1);
 
 pub(super) struct SeatQueue {
     gate: Arc<Gate>,
     seats: Arc<Pool>,
     /// For each tenant, the `Pool` (a semaphore with a limit for each user) in which its users share the tenant's
     /// seats.
-    users: Mutex<HashMap<Arc<str>, Weak<Pool>>>,
+    users: Mutex<HashMap<Arc<str>, Arc<Pool>>>,
+    /// The beginning of the clock by which the pace of the queues is measured.
+    opened: Instant,
 }
 
-/// A request's demand for seats.
-#[derive(Clone, Debug)]
-pub(super) struct SeatRequest {
+/// Where and how a request waits for seats.
+#[derive(Clone)]
+pub(crate) struct QueuePlace {
+    pub(super) queue: Arc<SeatQueue>,
     pub(super) tenant: Holder,
-    /// The user. `None` for system identities such as nodes, which do not queue behind other users of their tenant,
-    /// because the cluster would stop working if they did.
-    pub(super) user: Option<Holder>,
-    pub(super) seats: usize,
-    /// The most requests of a user that may wait.
-    pub(super) queue: u32,
-    /// Whether the response is produced while it is sent, and each chunk waits for seats again.
-    pub(super) is_list: bool,
+    /// `None` for operators, and for system identities such as nodes. These do not queue behind other users of their
+    /// tenant, because the cluster would stop working if they did.
+    pub(super) user: Option<QueuedUser>,
+    pub(super) class: Class,
+    pub(super) weight: Weight,
+    /// How long the request may wait before it begins.
+    pub(super) patience: Duration,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct QueuedUser {
+    pub(super) holder: Holder,
+    /// The most requests of the user that may wait.
+    pub(super) waiting_max: usize,
+}
+
+/// The factor for the seats of reads and writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Weight {
+    /// As many requests begin as end in time, which gives the best throughput.
+    Light = 1,
+    /// So few requests begin that those of other tenants hardly wait for a CPU. This is for users while the limits are
+    /// on.
+    Limited = 16,
 }
 
 /// The seats of a request that is being worked on. Dropping this value frees them.
@@ -63,114 +95,250 @@ pub struct Working {
 
 impl SeatQueue {
     pub(super) fn new(gate: Arc<Gate>, seats: Arc<Pool>) -> Self {
-        Self { gate, seats, users: Mutex::default() }
-    }
-
-    pub(super) async fn begin(&self, waiting: &SeatRequest) -> Result<Working, Problem> {
-        let seats = waiting.seats.min(self.count_seats_of_user());
-        let user = match &waiting.user {
-            Some(user) => Some(self.wait_among_users(waiting, user, seats).await?),
-            None => None,
-        };
-
-        let tenant = self.seats.take_until(&waiting.tenant, seats, tokio::time::sleep(WAIT_MAX)).await?;
-        Ok(Working { _user: user, _tenant: tenant })
-    }
-
-    /// Returns the most seats that one user may take: three quarters of the seats of a tenant. The rest is left for the
-    /// small requests of the tenant's other users.
-    fn count_seats_of_user(&self) -> usize {
-        let share = self.seats.spec().size.share;
-        share - share / 4
-    }
-
-    async fn wait_among_users(&self, waiting: &SeatRequest, user: &Holder, seats: usize) -> Result<Claim, Problem> {
-        let users = self.find_pool_of_users(&waiting.tenant);
-        let has_full_queue = users.count_waiting(user) >= waiting.queue as usize;
-        let timeout = async {
-            if !has_full_queue {
-                tokio::time::sleep(WAIT_MAX).await;
-            }
-        };
-        let Ok(seat) = users.take_until(user, seats, timeout).await else {
-            return Err(Status::too_many_requests("too many of your requests are in progress", 1).into());
-        };
-
-        if waiting.is_list && users.count_waiting(user) >= FLOOD && self.gate.is_shared(&waiting.tenant) {
-            tokio::time::sleep(PAUSE).await;
-        }
-        Ok(seat)
+        Self { gate, seats, users: Mutex::default(), opened: Instant::now() }
     }
 
     fn find_pool_of_users(&self, tenant: &Holder) -> Arc<Pool> {
         let mut users = self.users.lock();
-        if let Some(pool) = users.get(tenant.name()).and_then(Weak::upgrade) {
-            return pool;
+        if let Some(pool) = users.get(tenant.name()) {
+            return Arc::clone(pool);
         }
         if users.len() >= TENANTS_KEPT {
-            users.retain(|_, pool| pool.strong_count() > 0);
+            users.retain(|_, pool| Arc::strong_count(pool) > 1);
         }
 
-        let size =
-            Size { total: self.seats.spec().size.share, share: self.count_seats_of_user(), common: 0, reserve: 0 };
+        // Users leave a fifth of the tenant's seats to its system components, and each leaves a quarter of the rest to
+        // the other users.
+        let total = self.seats.spec().size.share * 4 / 5;
+        let size = Size { total, share: total * 3 / 4, common: 0, reserve: 0 };
         let pool = Pool::new(PoolSpec { size, ..SEATS });
-        users.insert(Arc::clone(tenant.name()), Arc::downgrade(&pool));
+        users.insert(Arc::clone(tenant.name()), Arc::clone(&pool));
         pool
     }
 }
 
+impl QueuePlace {
+    /// Returns the place of an operator's request that has `timeout` to end.
+    pub(super) fn new(queue: &Arc<SeatQueue>, class: Class, timeout: Duration) -> Self {
+        let queue = Arc::clone(queue);
+        Self { queue, tenant: Holder::operators(), user: None, class, weight: Weight::Light, patience: timeout / 2 }
+    }
+
+    /// Waits for the seats of a new request with a body of this length.
+    pub(super) async fn take_seats(&self, body_bytes: usize, until: Instant) -> Result<Working, Problem> {
+        let seats = match self.class {
+            Class::List => return self.take_list_seats(self.arrive(), until).await,
+            Class::Get | Class::Watch => READ_SEATS,
+            Class::Write | Class::Delete => 1,
+        };
+        let seats = (seats * self.weight as usize).max(body_bytes / BYTES_PER_SEAT);
+        self.take(self.user.as_ref(), seats, self.arrive(), until).await
+    }
+
+    /// Waits for the seats of a long list.
+    pub(super) async fn take_list_seats(&self, precedence: Precedence, until: Instant) -> Result<Working, Problem> {
+        self.take(Some(&self.find_line_of_lists()), LIST_SEATS, precedence, until).await
+    }
+
+    /// Returns the precedence of new work that arrives now.
+    pub(super) fn arrive(&self) -> Precedence {
+        Precedence::New { now: self.queue.opened.elapsed() }
+    }
+
+    /// Whether many lists of this user wait while another tenant uses the replica.
+    pub(super) fn floods_shared_replica(&self) -> bool {
+        let count_waiting =
+            || self.queue.find_pool_of_users(&self.tenant).count_waiting(&self.find_line_of_lists().holder);
+        self.tenant.is_tenant() && self.queue.gate.is_shared(&self.tenant) && count_waiting() >= FLOOD
+    }
+
+    /// Returns the user in whose name long lists wait. Those of all system components share one.
+    fn find_line_of_lists(&self) -> QueuedUser {
+        match &self.user {
+            Some(user) => QueuedUser { holder: Holder::tenant(["(lists) ", user.holder.name()].concat()), ..*user },
+            None => QueuedUser { holder: Holder::tenant("(lists)"), waiting_max: SYSTEM_WAITING_MAX },
+        }
+    }
+
+    async fn take(
+        &self,
+        user: Option<&QueuedUser>,
+        seats: usize,
+        precedence: Precedence,
+        until: Instant,
+    ) -> Result<Working, Problem> {
+        let all = &self.queue.seats;
+        let Some(QueuedUser { holder, waiting_max }) = user else {
+            let line = Line { pool: all, holder: &self.tenant, waiting_max: SYSTEM_WAITING_MAX };
+            return Ok(Working { _user: None, _tenant: self.wait_in(line, seats, precedence, until).await? });
+        };
+
+        let users = self.queue.find_pool_of_users(&self.tenant);
+        let line = Line { pool: &users, holder, waiting_max: *waiting_max };
+        let of_user = self.wait_in(line, seats, precedence, until).await?;
+
+        // The request has had its turn, so it does not queue a second time behind a flood of system components.
+        let line = Line { pool: all, holder: &self.tenant, waiting_max: SYSTEM_WAITING_MAX };
+        let of_tenant = self.wait_in(line, of_user.amount(), Precedence::Begun, until).await?;
+        Ok(Working { _user: Some(of_user), _tenant: of_tenant })
+    }
+
+    async fn wait_in(
+        &self,
+        line: Line<'_>,
+        seats: usize,
+        precedence: Precedence,
+        until: Instant,
+    ) -> Result<Claim, Problem> {
+        let Line { pool, holder, waiting_max } = line;
+        if let Precedence::New { now } = precedence {
+            let waiting = pool.count_waiting(holder);
+            if waiting >= waiting_max || (waiting > 0 && pool.is_too_slow(holder, now, self.patience)) {
+                return Err(self.refuse());
+            }
+        }
+
+        let mut taking = pin!(pool.take_in_order(holder, seats, precedence));
+        if let Some(claim) = taking.as_mut().now_or_never() {
+            return Ok(claim);
+        }
+        // Boxed, so that the future of every request does not have room for a timer.
+        Box::pin(tokio::time::timeout_at(until, taking)).await.map_err(|_| self.refuse())
+    }
+
+    fn refuse(&self) -> Problem {
+        let pool = self.queue.seats.refuse(&self.tenant).pool;
+        let message = format!(
+            "too many of your requests are in progress, so this one would not end in time: \
+             the pool '{pool}' of this replica is full"
+        );
+        Status::too_many_requests(message, 1).into()
+    }
+}
+
+/// The requests of one holder that wait for a pool.
+#[derive(Clone, Copy)]
+struct Line<'a> {
+    pool: &'a Arc<Pool>,
+    holder: &'a Holder,
+    waiting_max: usize,
+}
+
 #[cfg(test)]
-mod tests {
-    use futures::FutureExt;
+pub(super) mod tests {
+    use futures::future::BoxFuture;
 
     use super::*;
 
-    /// Returns a queue in which a tenant has eight seats.
-    fn open() -> SeatQueue {
-        SeatQueue::new(Gate::for_test(None), Pool::new(PoolSpec { size: SEATS.size.scale(1, 8), ..SEATS }))
+    const LONG: Duration = Duration::from_secs(600);
+
+    pub(in crate::access::limits) fn open() -> Arc<SeatQueue> {
+        Arc::new(SeatQueue::new(Gate::for_test(None), Pool::new(SEATS)))
     }
 
-    fn waiting(tenant: &str, user: Option<u32>) -> SeatRequest {
-        let user = user.map(|user| Holder::tenant(user.to_string()));
-        SeatRequest { tenant: Holder::tenant(tenant), user, seats: 1, queue: 100, is_list: false }
+    /// Returns the place of a request of a user, or of a system component, while the limits are on.
+    fn place(queue: &Arc<SeatQueue>, tenant: &str, user: Option<u32>, class: Class) -> QueuePlace {
+        let user = user.map(|user| QueuedUser { holder: Holder::tenant(user.to_string()), waiting_max: 100 });
+        QueuePlace {
+            tenant: Holder::tenant(tenant),
+            user,
+            weight: Weight::Limited,
+            ..QueuePlace::new(queue, class, LONG)
+        }
     }
 
-    /// However many users of four tenants flood a replica, another tenant's request begins at once. A request from a
-    /// node of a flooding tenant begins as soon as that tenant has a free seat, ahead of the tenant's waiting users.
+    fn begin(place: &QueuePlace) -> BoxFuture<'_, Result<Working, Problem>> {
+        place.take_seats(0, Instant::now() + LONG).boxed()
+    }
+
+    /// Begins requests until one has to wait.
+    fn fill(place: &QueuePlace, body_bytes: usize) -> Vec<Working> {
+        let begin = || place.take_seats(body_bytes, Instant::now() + LONG).now_or_never()?.ok();
+        std::iter::from_fn(begin).take(10_000).collect()
+    }
+
+    /// However many users of four tenants flood a replica, a request of another tenant begins at once, and so does one
+    /// from a node of a flooding tenant.
     #[tokio::test]
-    async fn tenants_do_not_delay_others() {
-        let turns = open();
-        let flood = Vec::from_iter((0..800).map(|number| waiting(&(number / 200).to_string(), Some(number % 50))));
-        let mut flood = Vec::from_iter(flood.iter().map(|waiting| Box::pin(turns.begin(waiting))));
+    async fn users_delay_neither_other_tenants_nor_nodes() {
+        let queue = open();
+        let of_user = |number: u32| place(&queue, &(number / 200).to_string(), Some(number % 50), Class::Write);
+        let flood = Vec::from_iter((0..800).map(of_user));
+        let mut flood = Vec::from_iter(flood.iter().map(begin));
         let working = Vec::from_iter(flood.iter_mut().filter_map(FutureExt::now_or_never));
-        assert_eq!(working.len(), 4 * 8);
+        assert_eq!(working.len(), 4 * 64);
 
-        assert!(turns.begin(&waiting("other", Some(1))).now_or_never().is_some_and(|turn| turn.is_ok()));
+        for quiet in [place(&queue, "other", Some(1), Class::Write), place(&queue, "0", None, Class::Write)] {
+            assert!(begin(&quiet).now_or_never().is_some_and(|seats| seats.is_ok()));
+        }
+    }
 
-        let node = waiting("0", None);
-        let mut node = Box::pin(turns.begin(&node));
-        assert!((&mut node).now_or_never().is_none());
-        drop(working);
-        assert!(node.now_or_never().is_some_and(|turn| turn.is_ok()), "it does not wait for the users of its cluster");
+    #[tokio::test]
+    async fn every_sender_begins_a_bounded_amount_of_work() {
+        let queue = open();
+        let count = |class, body_bytes| {
+            let operator = QueuePlace::new(&queue, class, LONG);
+            let places = [operator, place(&queue, "t", None, class), place(&queue, "t", Some(1), class)];
+            places.map(|place| fill(&place, body_bytes).len())
+        };
+
+        assert_eq!(count(Class::Write, 0), [1_280, 80, 48]);
+        assert_eq!(count(Class::Write, 900_000), [11, 11, 7]);
+        assert_eq!(count(Class::Get, 0), [320, 20, 12]);
+        assert_eq!(count(Class::List, 0), [4, 4, 4]);
+    }
+
+    #[tokio::test]
+    async fn lists_do_not_delay_the_other_requests_of_their_sender() {
+        let queue = open();
+        for user in [None, Some(1)] {
+            let list = place(&queue, "t", user, Class::List);
+            let _working = fill(&list, 0);
+            let mut waiting = begin(&list);
+            assert!((&mut waiting).now_or_never().is_none());
+
+            let get = place(&queue, "t", user, Class::Get);
+            assert!(begin(&get).now_or_never().is_some_and(|seats| seats.is_ok()));
+        }
     }
 
     /// When a user's queue is full, only that user is refused. A waiting request that is dropped frees its place in the
     /// queue.
     #[tokio::test]
     async fn the_queue_of_a_user_is_bounded() {
-        let turns = open();
-        let list = SeatRequest { seats: 64, queue: 1, ..waiting("t", Some(1)) };
-        let first = turns.begin(&list).await.expect("a seat, however large the request is");
-        let mut second = Box::pin(turns.begin(&list));
-        assert!((&mut second).now_or_never().is_none());
+        let queue = open();
+        let get = place(&queue, "t", Some(1), Class::Get);
+        let working = fill(&get, 0);
+        let mut waiting = Vec::from_iter((0..100).map(|_| begin(&get)));
+        assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
 
-        assert_eq!(turns.begin(&list).await.expect_err("the queue is full").code(), 429);
-        assert!(turns.begin(&waiting("t", Some(2))).now_or_never().is_some_and(|turn| turn.is_ok()));
+        assert_eq!(begin(&get).await.expect_err("the queue is full").code(), 429);
+        assert!(begin(&place(&queue, "t", Some(2), Class::Get)).now_or_never().is_some_and(|seats| seats.is_ok()));
 
-        drop(second);
-        let mut third = Box::pin(turns.begin(&list));
-        assert!((&mut third).now_or_never().is_none());
-        drop(first);
-        assert!(third.await.is_ok());
+        waiting.clear();
+        let mut next = begin(&get);
+        assert!((&mut next).now_or_never().is_none());
+        drop(working);
+        assert!(next.await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn work_that_would_end_too_late_is_refused_on_arrival() {
+        let queue = open();
+        let list = QueuePlace::new(&queue, Class::List, Duration::from_secs(10));
+        let arrive = |seconds| {
+            let precedence = Precedence::New { now: Duration::from_secs(seconds) };
+            list.take_list_seats(precedence, Instant::now() + LONG).boxed()
+        };
+        let mut working = fill(&list, 0);
+        let mut waiting = Vec::from_iter((0..10).map(|_| arrive(0)));
+        assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
+
+        // One list has ended in two seconds.
+        working.pop();
+
+        let refusal = arrive(2).now_or_never().expect("no wait").expect_err("refused");
+        assert_eq!(refusal.code(), 429);
+        assert!(refusal.to_string().contains("would not end in time"), "{refusal}");
     }
 }

@@ -6,6 +6,7 @@ use http::{HeaderValue, Response, StatusCode, header};
 use quilt_objects::rules::system_objects::served;
 use quilt_proto::{Key, Record};
 
+use crate::gate;
 use crate::http::negotiate::{Shapes, accept};
 use crate::http::problem::Problem;
 use crate::http::query::{ReadAt, resource_version};
@@ -42,6 +43,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
         );
     };
 
+    gate::check_room(record.value.len())?;
     let record = request.converted(key, record).await?;
     let renderer = Renderer::new(request, form, include_object);
     let mut json = BytesMut::with_capacity(record.value.len() + 128);

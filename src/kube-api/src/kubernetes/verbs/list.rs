@@ -2,15 +2,17 @@
 //!
 //! All pages of a list show one snapshot of the state. If that snapshot has expired, the client gets a 410 with a token
 //! that continues on the latest state. The response is streamed from the stored bytes, one read at a time, so a list in
-//! JSON is never in memory as a whole.
+//! JSON is never in memory as a whole. A list that needs more than one read is *long*, and takes [`ListSeats`].
 
 mod protobuf;
+
+use std::pin::pin;
 
 use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt, TryStreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use quilt_proto::{Key, KeyPrefix, Record};
@@ -19,6 +21,7 @@ use quilt_values::status::Status;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::access::limits::ListSeats;
 use crate::http::compress::{LARGE_BYTES, Large, accepts_gzip};
 use crate::http::negotiate::{Encoding, Shapes, accept};
 use crate::http::problem::Problem;
@@ -34,7 +37,7 @@ use crate::write::conversion::Hook;
 pub(crate) const PAGE: Limit = Limit { records: 500, bytes: 64 << 10 };
 
 /// The first read of a list is shorter, so that the response begins soon.
-const FIRST_PAGE: Limit = Limit { records: 50, ..PAGE };
+pub(super) const FIRST_PAGE: Limit = Limit { records: 50, ..PAGE };
 
 /// Room for the end of a list in its last chunk, unless that has a `continue` token.
 const TAIL_BYTES: usize = 64;
@@ -91,6 +94,8 @@ struct ListReader {
     view: View,
     prefix: KeyPrefix,
     candidates: Candidates,
+    /// The first page, once it has been read to find out whether the list is long.
+    read_ahead: Option<Page>,
     selection: Selection,
     renderer: Renderer,
     hook: Option<Hook>,
@@ -148,7 +153,6 @@ pub(super) async fn respond_with_list(
     let prefix = selection.prefix(request)?;
     let ListStart { view, after, remaining } = start;
     let renderer = renderer.streaming(request);
-    let encoding = renderer.form().encoding;
     let left = (limit > 0).then_some(limit);
     let hook = request.conversion_hook();
 
@@ -159,6 +163,7 @@ pub(super) async fn respond_with_list(
         view,
         prefix,
         candidates,
+        read_ahead: None,
         selection,
         renderer,
         hook,
@@ -170,6 +175,16 @@ pub(super) async fn respond_with_list(
         until,
     };
 
+    let seats = pages.take_seats_if_long(request, listing).await?;
+    let response = begin_response(request, pages).await?;
+    Ok(match seats {
+        Some(seats) => seats.send(response),
+        None => response,
+    })
+}
+
+async fn begin_response(request: &KubeRequest, mut pages: ListReader) -> Result<Response<Body>, Problem> {
+    let encoding = pages.renderer.form().encoding;
     if encoding == Encoding::Protobuf {
         return Box::pin(protobuf::respond(pages, &request.api.gate)).await;
     }
@@ -238,6 +253,32 @@ fn continue_after(after: &Key, rv: u64, left: Option<u64>) -> Token {
 }
 
 impl ListReader {
+    /// Reads the first page, and waits for the seats of a long list if more follows.
+    async fn take_seats_if_long(
+        &mut self,
+        request: &KubeRequest,
+        listing: Listing,
+    ) -> Result<Option<ListSeats>, Problem> {
+        let unread = self.candidates.clone();
+        let page = self.candidates.page(self.after.as_ref(), FIRST_PAGE).await;
+        let page = page.map_err(|error| self.read_error(error))?;
+        if !page.more {
+            self.read_ahead = Some(page);
+            return Ok(None);
+        }
+
+        let mut taking = pin!(request.take_list_seats(listing));
+        if let Some(seats) = taking.as_mut().now_or_never() {
+            self.read_ahead = Some(page);
+            return seats;
+        }
+
+        // The page is read again later, since a thousand lists may be waiting, and one object can have a megabyte.
+        drop(page);
+        self.candidates = unread;
+        taking.await
+    }
+
     /// Reads the next objects and renders them as JSON. `limit` applies both to the stored and to the rendered bytes,
     /// since defaults can make objects larger.
     async fn read_chunk(&mut self, limit: Limit) -> Result<Bytes, Problem> {
@@ -258,7 +299,10 @@ impl ListReader {
 
     /// Reads the next records that the selectors may match, in the API version of the request.
     async fn read_page(&mut self, limit: Limit) -> Result<Page, Problem> {
-        let page = self.candidates.page(self.after.as_ref(), limit).await;
+        let page = match self.read_ahead.take() {
+            Some(page) => Ok(page),
+            None => self.candidates.page(self.after.as_ref(), limit).await,
+        };
         let mut page = page.map_err(|error| self.read_error(error))?;
         let last = page.records.len();
 

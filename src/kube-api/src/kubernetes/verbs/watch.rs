@@ -27,8 +27,9 @@ use futures::Stream;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
 use quilt_objects::views::table::Definitions;
-use quilt_proto::{Event, Key, Record, Revision};
-use quilt_raft::{EventStream, ReadError, WatchError};
+use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
+use quilt_raft::{EventStream, ReadError, View, WatchError};
+use quilt_shares::allowance;
 use quilt_values::canonical;
 use quilt_values::status::Status;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -40,14 +41,16 @@ use self::change::{Change, Delivery, EncodingStyle, EventType};
 pub(crate) use self::feed::Feeds;
 use self::routes::Interest;
 use self::source::{ChangeSource, NewChanges};
+use crate::access::limits::ListSeats;
+use crate::gate;
 use crate::http::negotiate::{Encoding, Shape, Shapes, accept};
 use crate::http::problem::Problem;
 use crate::http::query::{ReadAt, WatchOptions, WatchStart};
 use crate::kubernetes::permission;
 use crate::kubernetes::render::{Renderer, include};
 use crate::kubernetes::request::KubeRequest;
-use crate::kubernetes::verbs::list::PAGE;
-use crate::store::candidates::Candidates;
+use crate::kubernetes::verbs::list::{FIRST_PAGE, PAGE};
+use crate::store::candidates::{Candidates, Listing};
 use crate::write::conversion::Hook;
 
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
@@ -69,6 +72,7 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         return Err(Status::not_acceptable(&["application/json", "application/json;stream=watch"]).into());
     }
 
+    gate::check_spare_requests()?;
     let include_object = include(request.query.get("includeObject"))?;
     let options = WatchOptions::parse(&request.query)?;
     let interest = Interest::parse(&request.kind, &options.list)?;
@@ -94,6 +98,9 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         return Err(ReadError::NoLeader.into());
     }
 
+    let seats = Box::pin(admit(request, initial.then_some((&view, &prefix)))).await?;
+    let pauses_itself = seats.as_ref().map(ListSeats::mark);
+
     let from = view.revision();
     let now = Instant::now();
     let end = now + options.timeout.unwrap_or_else(default_timeout);
@@ -118,7 +125,7 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         definition: request.definition.as_ref().map(|definition| definition.changes(replica, from)),
         request: (request.definition.is_some() || form.shape == Shape::Table).then(|| Box::new(request.clone())),
         removed_at: None,
-        initial: candidates.map(|candidates| Box::new(InitialState { candidates, after: None })),
+        initial: candidates.map(|candidates| Box::new(InitialState { candidates, after: None, seats })),
         renderer,
         style: EncodingStyle {
             kind: Arc::clone(&request.kind),
@@ -138,8 +145,31 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
 
     let mut response = Response::new(Body::from_stream(watcher.stream()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
-    response.extensions_mut().insert(crate::gate::Lasting);
+    response.extensions_mut().insert(gate::Lasting);
+    if let Some(mark) = pauses_itself {
+        response.extensions_mut().insert(mark);
+    }
     Ok(response)
+}
+
+/// Waits until the watch may begin. `initial` is the state that it sends first, if any. A watch with a large initial
+/// state is a long list until that state is sent, and gets the seats of one.
+async fn admit(request: &KubeRequest, initial: Option<(&View, &KeyPrefix)>) -> Result<Option<ListSeats>, Problem> {
+    // The read is exempt, because what it adds to the store's cache would count as memory that the watch keeps. If it
+    // fails, the stream reports the error.
+    let is_long = |(view, prefix): (&View, &KeyPrefix)| {
+        allowance::exempt(|| view.scan(prefix, None, FIRST_PAGE).is_ok_and(|page| page.more))
+    };
+    if !initial.is_some_and(is_long) {
+        gate::wait_to_begin_stream(Instant::now() + request.deadline / 2).await?;
+        return Ok(None);
+    }
+
+    let mut seats = request.take_list_seats(Listing::New).await?;
+    if let Some(seats) = &mut seats {
+        seats.wait_for_client(0);
+    }
+    Ok(seats)
 }
 
 /// Returns a watch whose only event is an error.
@@ -170,6 +200,7 @@ fn next_bookmark(now: Instant, end: Instant) -> Instant {
 struct InitialState {
     candidates: Candidates,
     after: Option<Key>,
+    seats: Option<ListSeats>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -428,7 +459,12 @@ impl Watcher {
     /// Sends one page of the initial state. After the last page, sends the bookmark that marks the end of the initial
     /// state, if the client has asked for it.
     async fn send_initial(&mut self, mut initial: Box<InitialState>, out: &mut Chunk) -> Result<(), Problem> {
-        let InitialState { candidates, after } = &mut *initial;
+        let InitialState { candidates, after, seats } = &mut *initial;
+        let _room = match seats {
+            Some(seats) => seats.resume().await?,
+            None => None,
+        };
+
         let mut page = candidates.page(after.as_ref(), PAGE).await?;
         if let Some(hook) = &self.hook {
             Box::pin(hook.records(&mut page.records)).await?;
@@ -441,21 +477,26 @@ impl Watcher {
             }
             // Stop early if the rendered page is full, because defaults can make objects larger than they are stored.
             if out.bytes > PAGE.bytes {
-                initial.after = Some(key.clone());
-                self.initial = Some(initial);
+                self.continue_initial(initial, key, out);
                 return Ok(());
             }
         }
 
         match page.records.last() {
-            Some((key, _)) if page.more => {
-                initial.after = Some(key.clone());
-                self.initial = Some(initial);
-            }
+            Some((key, _)) if page.more => self.continue_initial(initial, key, out),
             _ if self.mark_initial_end => out.push(self.bookmark(Some(&json!({"k8s.io/initial-events-end": "true"})))),
             _ => {}
         }
         Ok(())
+    }
+
+    /// Notes that the initial state goes on behind `after`, once the client has taken `out`.
+    fn continue_initial(&mut self, mut initial: Box<InitialState>, after: &Key, out: &Chunk) {
+        initial.after = Some(after.clone());
+        if let Some(seats) = &mut initial.seats {
+            seats.wait_for_client(out.bytes);
+        }
+        self.initial = Some(initial);
     }
 
     fn encode(&self, event: &Event, event_type: EventType) -> Result<Bytes, Problem> {
