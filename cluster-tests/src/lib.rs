@@ -13,8 +13,8 @@
 //! 3. [`workload`] sends requests, [`history`] records them, and [`oracle`] checks that the record is linearizable.
 //! 4. [`chaos`] combines workloads, faults and the oracle into runs.
 //! 5. The remaining large modules are independent of each other: [`pages`] and [`reader`] run the manual, [`hosts`]
-//!    simulates machines, [`neighbours`] checks the isolation of tenants, [`mod@bench`] measures performance, and
-//!    [`compare`] compares quiltd with Kubernetes.
+//!    simulates machines, [`neighbours`] checks the isolation of tenants, [`overload`] offers more than replicas can
+//!    serve, [`mod@bench`] measures performance, and [`compare`] compares quiltd with Kubernetes.
 #![forbid(unsafe_code)]
 
 pub mod bench;
@@ -34,6 +34,7 @@ pub mod loopback;
 pub mod mutants;
 pub mod neighbours;
 pub mod oracle;
+pub mod overload;
 pub mod pages;
 pub mod panics;
 pub mod process;

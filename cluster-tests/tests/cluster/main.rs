@@ -35,6 +35,7 @@ mod neighbours;
 mod one_address;
 mod operator;
 mod oracle;
+mod overload;
 mod packages;
 mod placements;
 mod port_forward;

@@ -118,9 +118,9 @@ const SUITES: &[Suite] = &[
         name: "neighbours",
         budget: 70,
         phase: Phase::Early,
-        tests: &[(CLUSTER, "neighbours::*")],
+        tests: &[(CLUSTER, "neighbours::* overload::*")],
         paths: "src/shares/* src/kube-api/* src/quilt-api/* src/server/src/* cluster-tests/neighbours/* \
-            cluster-tests/src/neighbours/* docs/reference/pools.md",
+            cluster-tests/src/neighbours/* cluster-tests/src/overload/* docs/reference/pools.md",
     },
     Suite {
         name: "pages",

@@ -1,0 +1,242 @@
+//! The test of overload. Three replicas, each in a memory cgroup of 1 GiB, are offered five times the requests that
+//! they can serve. None may be killed, heartbeats and Leases have to pass, each request has to be served or clearly
+//! refused, and the *goodput*, which is the rate of requests that are served in time, has to stay above half of its peak.
+//!
+//! The limits of users are off, as in all tests, since they would refuse the requests before any pool is full.
+
+mod bystanders;
+mod cgroup;
+mod flood;
+mod kind;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+
+use self::bystanders::{SignsOfLife, Watchers};
+use self::cgroup::MemoryCgroup;
+use self::flood::{Flood, Tally};
+pub use self::kind::Kind;
+use self::kind::Reading;
+use crate::bench::usage;
+use crate::client::{Client, Credential};
+use crate::cluster::{Cluster, Shape};
+use crate::tenant::Tenant;
+use crate::wait::LIMIT;
+
+const MEMORY_BYTES: u64 = 1 << 30;
+const FACTOR: f64 = 5.0;
+
+/// The length of a run, and whether its times count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    /// A few seconds, on a host that may be busy with other work. Clients are patient, and goodput is not judged.
+    Sample,
+    Long,
+}
+
+/// The times of a [`Form`].
+struct Times {
+    peak: Duration,
+    overload: Duration,
+    /// When a client gives up.
+    timeout: Duration,
+}
+
+impl Form {
+    const fn times(self) -> Times {
+        let (peak, overload, timeout) = match self {
+            Self::Sample => (1, 3, LIMIT.as_secs()),
+            Self::Long => (4, 15, 10),
+        };
+        Times {
+            peak: Duration::from_secs(peak),
+            overload: Duration::from_secs(overload),
+            timeout: Duration::from_secs(timeout),
+        }
+    }
+}
+
+impl Times {
+    /// Returns when goodput begins to count. Until then, the queues are filling.
+    fn settled(&self) -> Duration {
+        self.overload / 3
+    }
+}
+
+/// What a run has measured. Rates are per second.
+struct Report {
+    kind: Kind,
+    offered: f64,
+    /// The rate that the clients have really sent.
+    sent: f64,
+    goodput: Goodput,
+    tally: Tally,
+    slowest_sign_of_life: Duration,
+    resident_mib: u64,
+    /// By how much the Raft term has grown.
+    terms: u64,
+}
+
+/// The rate of served requests. Beside watches that are never read, it is that of the events for watchers that read.
+struct Goodput {
+    peak: f64,
+    overloaded: f64,
+}
+
+/// Overloads a new cluster, describes the result to `say`, and judges it.
+pub async fn run(kind: Kind, form: Form, say: fn(&str)) -> Result<()> {
+    // The cgroups are dropped after the cluster.
+    let create_cgroup = |id| MemoryCgroup::create(&format!("{kind:?}-{form:?}-{id}"), MEMORY_BYTES);
+    let cgroups = (1..=3).map(create_cgroup).collect::<Result<Vec<_>>>()?;
+    let mut cluster = Box::pin(start_in(&cgroups)).await?;
+
+    let report = Box::pin(measure(&mut cluster, kind, &form.times())).await;
+    // A killed replica is the cause of whatever else has failed.
+    for id in cluster.running() {
+        ensure!(cluster.process(id)?.is_alive(), "replica {id} has ended, probably because it was killed for memory");
+    }
+
+    let report = report?;
+    say(&report.to_string());
+    report.judge(form)?;
+    cluster.passed();
+    Ok(())
+}
+
+async fn start_in(cgroups: &[MemoryCgroup]) -> Result<Cluster> {
+    let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
+    cluster.wait_for_features().await?;
+
+    let ids = cluster.ids();
+    cluster.kill_all(&ids).await?;
+    for (id, cgroup) in ids.iter().zip(cgroups) {
+        cgroup.enclose(cluster.process_mut(*id)?);
+    }
+    cluster.recover(&ids).await?;
+    Ok(cluster)
+}
+
+async fn measure(cluster: &mut Cluster, kind: Kind, times: &Times) -> Result<Report> {
+    let leader = cluster.leader().await?;
+    let ids = if kind == Kind::Reconnects { cluster.others(leader) } else { cluster.ids() };
+    let connect = |credential: Credential| -> Result<Vec<Client>> {
+        ids.iter().map(|id| Ok(cluster.admin(*id)?.with(credential.clone()))).collect()
+    };
+
+    let admin = cluster.admin(leader)?;
+    kind.prepare(&admin).await?;
+    let replicas = connect(kind.find_credential(cluster, &admin).await?)?;
+    let flood = Flood { kind, replicas, timeout: times.timeout, requests: Arc::default() };
+
+    let owners = connect(Credential::Bearer(cluster.manifest().api_key.clone()))?;
+    let tenant = Tenant::create(cluster.tenants(&ids)?, &json!({})).await?;
+    let node = tenant.register("node").await?;
+    let signs_of_life = SignsOfLife::prepare(&node, &owners).await?;
+
+    let peak = flood.measure_peak(times.peak).await?;
+    let term_before = read_term(cluster, ids[0]).await?;
+    if kind == Kind::Reconnects {
+        cluster.kill(leader).await?;
+    }
+
+    let (tally, goodput) = tokio::select! {
+        outcome = Box::pin(overload(&flood, peak, times, &owners)) => outcome?,
+        Err(error) = Box::pin(signs_of_life.send()) => return Err(error),
+    };
+
+    let offered = FACTOR * peak;
+    Ok(Report {
+        kind,
+        offered,
+        sent: tally.count_sent() as f64 / times.overload.as_secs_f64(),
+        goodput,
+        tally,
+        slowest_sign_of_life: signs_of_life.slowest.get(),
+        resident_mib: usage::peak_rss_kib(&cluster.pids())? >> 10,
+        terms: read_term(cluster, ids[0]).await? - term_before,
+    })
+}
+
+async fn read_term(cluster: &Cluster, id: u16) -> Result<u64> {
+    cluster.status(id).await?["term"].as_u64().context("the status has no term")
+}
+
+/// Offers a multiple of `peak`. `owners` are clients of the overloaded tenant.
+async fn overload(flood: &Flood, peak: f64, times: &Times, owners: &[Client]) -> Result<(Tally, Goodput)> {
+    let counted = times.overload - times.settled();
+    if flood.kind != Kind::UnreadWatches {
+        let tally = flood.offer(FACTOR * peak, times.overload, Reading::All).await?;
+        let served = tally.served.iter().filter(|at| (times.settled()..times.overload).contains(*at)).count();
+        return Ok((tally, Goodput { peak, overloaded: served as f64 / counted.as_secs_f64() }));
+    }
+
+    let watchers = Watchers::default();
+    let measure = async {
+        let undisturbed = watchers.measure_rate(times.peak / 2).await;
+        let (tally, overloaded) = tokio::join!(
+            flood.offer(FACTOR * peak, times.overload, Reading::Nothing),
+            watchers.measure_rate(times.overload),
+        );
+        Ok((tally?, Goodput { peak: undisturbed, overloaded }))
+    };
+    tokio::select! {
+        measured = measure => measured,
+        Err(error) = watchers.run(owners) => Err(error),
+    }
+}
+
+impl Tally {
+    fn count_sent(&self) -> usize {
+        self.served.len() + self.refused.len() + self.failed.values().sum::<usize>()
+    }
+}
+
+impl Report {
+    fn judge(&self, form: Form) -> Result<()> {
+        let Tally { served, refused, failed, .. } = &self.tally;
+        ensure!(!served.is_empty(), "no request was served");
+
+        // A replica closes the connections of clients that do not read, with all their requests.
+        let is_expected = |error: &str| self.kind == Kind::UnreadWatches && error.starts_with("error ");
+        let unclear = Vec::from_iter(failed.iter().filter(|(error, _)| !is_expected(error)).take(5));
+        ensure!(unclear.is_empty(), "requests were neither served nor clearly refused: {unclear:#?}");
+
+        if form == Form::Long {
+            let Goodput { peak, overloaded } = self.goodput;
+            ensure!(!refused.is_empty(), "nothing was refused, so the replicas were not overloaded");
+            ensure!(overloaded > peak / 2.0, "goodput has fallen from {peak:.0} to {overloaded:.0} a second");
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { kind, offered, sent, goodput, tally, slowest_sign_of_life, resident_mib, terms } = self;
+        let mut refusals = tally.refused.clone();
+        refusals.sort();
+        let median = refusals.get(refusals.len() / 2).copied().unwrap_or_default();
+
+        writeln!(f, "{kind:?}: offered {offered:.0}/s, sent {sent:.0}/s ({} found no free stream)", tally.unsent)?;
+        writeln!(f, "  goodput: peak {:.0}/s, under overload {:.0}/s", goodput.peak, goodput.overloaded)?;
+        let failed: usize = tally.failed.values().sum();
+        writeln!(
+            f,
+            "  served {}, refused {} (median after {median:.1?}), failed {failed}",
+            tally.served.len(),
+            refusals.len()
+        )?;
+        writeln!(
+            f,
+            "  slowest heartbeat or Lease: {slowest_sign_of_life:.1?}; most resident memory: {resident_mib} MiB"
+        )?;
+        match terms {
+            0 => write!(f, "  the leader has stayed"),
+            terms => write!(f, "  the leader has changed: the term has grown by {terms}"),
+        }
+    }
+}
