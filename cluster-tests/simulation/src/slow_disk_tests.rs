@@ -1,17 +1,20 @@
-//! Tests of three replicas with slow or stalled disks: which replica leads then, how often that changes, and how long
-//! writes take. All times are virtual, so the limits hold on any machine.
+//! Tests of three replicas with slow, stalled or full disks: which replica leads then, how often that changes, and how
+//! long writes take. All times are virtual, so the limits hold on any machine.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{join, join_all};
 use quilt_proto::{Key, Op, ReplicaId, Txn};
-use quilt_raft_simulated::model::{Host, World, now_ns, sleep};
+use quilt_raft_simulated::model::{Host, LinkLimits, World, now_ns, sleep};
 use quilt_raft_simulated::{Consistency, Replica, Status, StopReason, Timing};
 
 use crate::checker::Checker;
 use crate::disk::{CrashKind, SyncModel};
+use crate::lasting::limit_links;
 use crate::node::{Node, run_on};
 use crate::plan::Plan;
+use crate::probe::write_and_read;
 use crate::world::{CLUSTER, Simulation, status};
 
 const SEED: u64 = 1;
@@ -20,6 +23,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const DEADLINE: Duration = Duration::from_secs(30);
 /// The duration of a sync that counts as slow, but is far below an election timeout.
 const SLOW: Duration = Duration::from_millis(400);
+/// A leader whose disk is slow or hangs is replaced within this time.
+const REPLACED_WITHIN: Duration = Duration::from_millis(3_500);
 
 fn now() -> Duration {
     Duration::from_nanos(now_ns())
@@ -112,6 +117,26 @@ impl Plane {
         longest
     }
 
+    /// Keeps several writes of 900 kB under way through a replica, for at least the given time.
+    async fn overload(&self, id: u64, lasts: Duration) {
+        let end = now() + lasts;
+        let node = self.node(id);
+
+        let write_until_end = async |_| {
+            while now() < end {
+                assert!(write_and_read(&self.sim, &node, 900_000).await, "a large write has failed");
+            }
+        };
+        join_all((0..4).map(write_until_end)).await;
+    }
+
+    /// Checks that `leader` has led all the time since `term`.
+    async fn assert_still_leads(&self, leader: u64, term: u64) {
+        let status = self.status(leader).await;
+        assert_eq!((status.leader, status.term), (Some(ReplicaId(leader)), term), "{status:#?}");
+        assert!(self.node(leader).leads(), "{status:#?}");
+    }
+
     /// Waits until all replicas have applied the same index, and checks that their states are equal.
     async fn assert_same_state(&self) {
         let same = async || {
@@ -199,6 +224,125 @@ fn leadership_stays_when_all_disks_are_slow() {
 
         plane.node(leader).crash(CrashKind::Process, &plane.sim);
         assert_eq!(plane.leader().await, fast);
+    });
+}
+
+/// The disk that all replicas share stands still for three seconds, again and again, and each time at another moment
+/// between two reports.
+#[test]
+fn leadership_stays_when_a_shared_disk_stalls() {
+    run(calm_plan(), async |plane| {
+        let leader = plane.leader().await;
+        let term = plane.status(leader).await.term;
+
+        for round in 0..10 {
+            plane.write_for(&[leader], 3 * SECOND + SECOND / 10 * round).await;
+
+            IDS.into_iter().for_each(|id| plane.slow_down(id, 3 * SECOND));
+            let writing = plane.write(leader);
+            sleep(SECOND).await;
+            IDS.into_iter().for_each(|id| plane.speed_up(id));
+            writing.await;
+
+            plane.assert_still_leads(leader, term).await;
+        }
+    });
+}
+
+/// Under large writes, the leader's syncs take three and a half times as long as those of its followers, because each
+/// has more to write. The same syncs are too slow for small writes.
+#[test]
+fn a_leader_with_more_to_write_keeps_leading() {
+    run(calm_plan(), async |plane| {
+        let leader = plane.leader().await;
+        let term = plane.status(leader).await.term;
+
+        for id in IDS {
+            plane.slow_down(id, Duration::from_millis(if id == leader { 420 } else { 120 }));
+        }
+        plane.overload(leader, 4 * SECOND).await;
+        plane.assert_still_leads(leader, term).await;
+        assert_eq!(plane.status(leader).await.alarms, Vec::<String>::new());
+
+        plane.write_for(&all_but(leader), 5 * SECOND).await;
+        assert_ne!(plane.leader().await, leader);
+    });
+}
+
+/// Large writes do not hide that the leader's disk alone is slow, or hangs.
+#[test]
+fn a_leader_with_a_slow_disk_hands_over_under_load() {
+    for sync in [SLOW, 20 * SECOND] {
+        run(calm_plan(), async |plane| {
+            let slow = plane.leader().await;
+            let others = all_but(slow);
+            plane.write_for(&others, 2 * SECOND).await;
+
+            others.iter().for_each(|id| plane.slow_down(*id, Duration::from_millis(20)));
+            plane.slow_down(slow, sync);
+            let node = plane.node(others[0]);
+            let end = now() + REPLACED_WITHIN;
+            while plane.leader().await == slow {
+                assert!(now() < end, "it still leads with syncs of {sync:?}");
+                join(write_and_read(&plane.sim, &node, 900_000), sleep(SECOND / 10)).await;
+            }
+        });
+    }
+}
+
+/// A full leader hands over to the one voter that has room, and leadership stays there.
+#[test]
+fn a_full_leader_hands_over_to_a_voter_with_room() {
+    for roomy in 0..2 {
+        run(calm_plan(), async |plane| {
+            let full = plane.leader().await;
+            let term = plane.status(full).await.term;
+            let roomy = all_but(full)[roomy];
+
+            all_but(roomy).into_iter().for_each(|id| plane.node(id).disk.set_full(true));
+            sleep(7 * SECOND).await;
+            plane.assert_still_leads(roomy, term + 1).await;
+
+            sleep(DEADLINE).await;
+            plane.assert_still_leads(roomy, term + 1).await;
+        });
+    }
+}
+
+/// The leader notices that a shared disk is full before the others have reported that.
+#[test]
+fn leadership_stays_when_all_disks_fill_up() {
+    run(calm_plan(), async |plane| {
+        let leader = plane.leader().await;
+        let term = plane.status(leader).await.term;
+        sleep(3 * SECOND).await;
+
+        plane.node(leader).disk.set_full(true);
+        sleep(SECOND).await;
+        all_but(leader).into_iter().for_each(|id| plane.node(id).disk.set_full(true));
+
+        sleep(DEADLINE).await;
+        plane.assert_still_leads(leader, term).await;
+    });
+}
+
+/// One follower is full, and the links of the other one drop large packets. No other leader would do better.
+#[test]
+fn a_full_follower_does_not_make_the_leader_blame_its_links() {
+    run(calm_plan(), async |plane| {
+        let leader = plane.leader().await;
+        let term = plane.status(leader).await.term;
+        let followers = all_but(leader);
+
+        plane.node(followers[0]).disk.set_full(true);
+        sleep(5 * SECOND).await;
+        plane.write(leader).await;
+
+        let wrong_mtu = LinkLimits { delay: Duration::ZERO, bits_per_second: None, packet_bytes_max: Some(8_000) };
+        limit_links(&plane.sim, &plane.node(followers[1]), wrong_mtu);
+        write_and_read(&plane.sim, &plane.node(leader), 100_000).await;
+        sleep(10 * SECOND).await;
+        plane.assert_still_leads(leader, term).await;
     });
 }
 

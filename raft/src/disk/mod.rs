@@ -5,7 +5,7 @@
 //! - [`snapshot`] and [`in_memory_snapshot`]: how snapshots are built, read and installed.
 //! - [`pace`] and [`space`]: how long a sync of the log takes, and how much room the disk has.
 //!
-//! [`Disk`] collects the measurements. [`crate::health::disk_watch`] acts on them: a leader with a slow disk transfers
+//! [`Disk`] collects the measurements. [`crate::health::disk_watch`] judges them: a leader with a slow disk transfers
 //! leadership to a replica with a fast one (a *handover*), and a stalled disk stops the process ([decision
 //! 28](../../../docs/decisions)). A slow disk never endangers data, because nothing counts as stored before it is
 //! durable.
@@ -17,13 +17,12 @@ pub(crate) mod parts;
 pub(crate) mod snapshot;
 pub(crate) mod space;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 
-pub(crate) use pace::Pace;
+pub(crate) use pace::{Pace, Speed};
 
 use crate::base::latency::Latency;
 use crate::base::settings::LEASE_MAX;
@@ -49,7 +48,6 @@ pub(crate) struct Disk {
     pub(crate) space: Space,
     /// The time that a write to the log takes to become durable.
     pub(crate) latency: Latency,
-    is_slow: AtomicBool,
     seen: Mutex<Observations>,
     /// The durable vote, which no crash can take back.
     vote: Mutex<Option<Vote>>,
@@ -57,8 +55,7 @@ pub(crate) struct Disk {
 
 #[derive(Default)]
 struct Observations {
-    /// Duration of a typical recent log sync, if there was one.
-    sync: Option<Duration>,
+    speed: Speed,
     /// When a leader last handed over because of its disk, as far as this replica knows.
     handed_over: Option<Instant>,
     /// When this replica last began such a handover.
@@ -72,14 +69,18 @@ struct Observations {
 }
 
 impl Disk {
+    pub(crate) fn speed(&self) -> Speed {
+        self.seen.lock().speed
+    }
+
     /// Duration of a typical recent log sync, if there was one.
     pub(crate) fn sync(&self) -> Option<Duration> {
-        self.seen.lock().sync
+        self.speed().typical_sync
     }
 
     /// Whether this disk is slow while other voters' disks are not.
     pub(crate) fn is_slow(&self) -> bool {
-        self.is_slow.load(Ordering::Relaxed)
+        self.speed().is_slow
     }
 
     /// Records that a new vote is handed to the log. Until the new vote is durable, nothing may rely on it or on the
@@ -147,10 +148,8 @@ impl Disk {
         when(&self.seen.lock()).is_some_and(|at| now < at + span)
     }
 
-    /// Records the typical duration of a sync, and whether the disk counts as slow.
-    pub(crate) fn record(&self, sync: Option<Duration>, is_slow: bool) {
-        self.seen.lock().sync = sync;
-        self.is_slow.store(is_slow, Ordering::Relaxed);
+    pub(crate) fn record(&self, speed: Speed) {
+        self.seen.lock().speed = speed;
     }
 
     pub(crate) fn begin_handover(&self) {

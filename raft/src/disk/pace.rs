@@ -51,6 +51,17 @@ pub(crate) struct Slot {
     pub(crate) stuck: Duration,
 }
 
+/// What the last samples say about the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Speed {
+    pub(crate) typical_sync: Option<Duration>,
+    pub(crate) slowest_sync: Option<Duration>,
+    /// Whether the disk has been slow while another voter's was not, and has not recovered yet.
+    pub(crate) is_slow: bool,
+    /// Set while the disk is slow now: a disk whose slowest sync takes at most this long is clearly faster.
+    pub(crate) faster_sync: Option<Duration>,
+}
+
 impl Pace {
     /// Records that a write is handed to the log.
     pub(crate) fn begin(&self) {

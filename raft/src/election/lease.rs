@@ -16,6 +16,8 @@ use crate::election::loading::Loading;
 
 /// A leadership that lasts less than this is short-lived. On a busy host, each such leadership lengthens later leases.
 const LASTS: Duration = Duration::from_secs(10);
+/// For this long, a replica that has stepped down counts as a bad leader.
+const STEPPED_DOWN_FOR: Duration = Duration::from_secs(60);
 
 pub(crate) struct Lease {
     delays: Arc<Delays>,
@@ -47,13 +49,14 @@ struct LeaseState {
     lacks_entries: bool,
     /// Until this time, this replica stands for election because the leader's process has ended.
     stands_until: Instant,
-    /// Whether this replica may start an election. False while it lets other voters go first, because their disks or
-    /// their connections are better.
+    /// Whether this replica may start an election. False while it lets better voters go first.
     may_campaign: bool,
     /// Whether this replica refuses to vote, because its log may lack entries that it has acknowledged.
     abstains: bool,
     /// The last term whose leader has announced a transfer of leadership.
     transferred_term: Option<u64>,
+    /// When this replica last stepped down because it made no progress as leader.
+    stepped_down: Option<Instant>,
 }
 
 impl Lease {
@@ -72,6 +75,7 @@ impl Lease {
             may_campaign: true,
             abstains: false,
             transferred_term: None,
+            stepped_down: None,
         };
         let is_silent = AtomicBool::new(false);
         Self { delays, state: Mutex::new(state), sooner: Notify::new(), is_silent, loading: Loading::default() }
@@ -185,6 +189,16 @@ impl Lease {
     /// Whether the election of `term` was caused by a transfer of leadership.
     pub(crate) fn follows_transfer(&self, term: u64) -> bool {
         self.state.lock().transferred_term.is_some_and(|transferred| transferred + 1 == term)
+    }
+
+    /// Records that this replica steps down because it makes no progress as leader.
+    pub(crate) fn note_stepped_down(&self) {
+        self.state.lock().stepped_down = Some(TypeConfig::now());
+    }
+
+    /// Whether this replica has stepped down lately.
+    pub(crate) fn has_stepped_down(&self) -> bool {
+        self.state.lock().stepped_down.is_some_and(|at| TypeConfig::now() < at + STEPPED_DOWN_FOR)
     }
 
     /// Whether the lease still runs, so that this replica votes for no other replica.

@@ -14,12 +14,14 @@
 //! be appended.
 //!
 //! - [`delays`], [`lease`] and [`campaign`]: the follower's side. [`reset`] elects at once when the leader's process
-//!   has ended. With [`priority`], a replica lets the others start an election first if its disk is slow or short of
-//!   space, if it cannot reach a majority, or if it is still [`loading`] its indexes.
+//!   has ended.
+//! - [`choice`]: which voter should lead. With [`priority`], a replica lets a better one start an election first, and
+//!   also one that is done [`loading`] its indexes.
 //! - [`heartbeat`]: the leader's side.
 //! - [`role`] and [`leadership`]: publish the result to the layers above.
 
 mod campaign;
+pub(crate) mod choice;
 mod delays;
 mod heartbeat;
 pub(crate) mod leadership;

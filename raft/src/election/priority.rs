@@ -1,23 +1,72 @@
-//! Decides whether this replica lets the other voters start an election first.
+//! Turns what this replica knows about itself and its peers into the [`Voter`]s that [`choice`] compares, and asks it
+//! whether this replica lets the others start an election first.
 
 use std::collections::BTreeSet;
 
+use super::Lease;
+use super::choice::{self, Voter};
 use crate::base::types::Metrics;
 use crate::disk::Disk;
 use crate::disk::space::Room;
 use crate::election::loading::Loading;
 use crate::transport::Peers;
+use crate::transport::liveness::{alive, is_left_behind, matched_index};
 use crate::transport::reach::Reach;
 
-/// Whether other replicas should start an election first: their disks are faster or have more room, or they reach
-/// a majority and this one does not.
-pub(crate) fn campaigns_last(disk: &Disk, metrics: &Metrics, peers: &Peers) -> bool {
-    let own = disk.space.room();
-    let has_more_room = |id| peers.room(id).is_some_and(|room| room < own);
-    let mut others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
-    disk.is_slow()
-        || own > Room::Enough && others.any(has_more_room)
-        || Reach::new(metrics, peers).successor().is_some()
+/// Describes this replica as one that serves. A link counts until it is known to be broken, so that a report that is
+/// merely missing moves no leadership.
+pub(crate) fn describe_self(disk: &Disk, lease: &Lease, metrics: &Metrics, peers: &Peers) -> Voter {
+    let speed = disk.speed();
+    Voter {
+        id: metrics.id,
+        has_reported: true,
+        linked_voters: Some(Reach::new(metrics, peers).linked_voters_max()),
+        room: disk.space.room(),
+        disk_is_slow: speed.is_slow,
+        sync: speed.slowest_sync,
+        is_loading: lease.loading.is_loading(),
+        is_out_of_service: false,
+        has_stepped_down: lease.has_stepped_down(),
+        follows: true,
+        lag_entries: 0,
+    }
+}
+
+/// Describes the voters that could replace the current leader, apart from this replica. During a membership change,
+/// these are the voters after it.
+pub(crate) fn describe_others(metrics: &Metrics, peers: &Peers) -> Vec<Voter> {
+    let voters = metrics.membership_config.get_joint_config().last().into_iter().flatten().copied();
+    let others = voters.filter(|id| *id != metrics.id && Some(*id) != metrics.current_leader);
+    others.map(|id| describe_peer(metrics, peers, id)).collect()
+}
+
+fn describe_peer(metrics: &Metrics, peers: &Peers, id: u64) -> Voter {
+    let report = peers.fresh_report(id);
+    let report = report.as_ref();
+
+    // A voter whose next entry is purged needs a snapshot, however few entries it lacks.
+    let purged = metrics.purged.map_or(0, |purged| purged.index);
+    let matched = matched_index(metrics, id).filter(|matched| *matched >= purged);
+    let last = metrics.last_log_index.unwrap_or(0);
+
+    Voter {
+        id,
+        has_reported: report.is_some(),
+        linked_voters: report.and_then(|report| report.linked_voters),
+        room: report.and_then(|report| report.room).unwrap_or(Room::Enough),
+        disk_is_slow: report.is_some_and(|report| report.disk_is_slow),
+        sync: report.and_then(|report| report.health.slowest_sync),
+        is_loading: report.and_then(|report| report.health.is_loading).unwrap_or(true),
+        is_out_of_service: report.is_some_and(|report| report.health.is_out_of_service),
+        has_stepped_down: report.is_some_and(|report| report.health.has_stepped_down),
+        follows: alive(metrics, peers, id) && !is_left_behind(metrics, peers, id),
+        lag_entries: matched.map_or(u64::MAX, |matched| last.saturating_sub(matched)),
+    }
+}
+
+/// Whether other replicas should start an election first, because one of them would be a better leader.
+pub(crate) fn campaigns_last(disk: &Disk, lease: &Lease, metrics: &Metrics, peers: &Peers) -> bool {
+    choice::campaigns_last(&describe_self(disk, lease, metrics, peers), &describe_others(metrics, peers))
 }
 
 /// Whether this replica is still loading its indexes while another voter could lead at once. It then starts an election
@@ -26,18 +75,10 @@ pub(crate) fn campaigns_after_loaded(loading: &Loading, metrics: &Metrics, peers
     loading.is_loading() && !list_loaded_voters(metrics, peers).is_empty()
 }
 
-/// The other voters that report that they have their indexes, and nothing that would make them a bad leader. The
-/// current leader does not count.
+/// The other voters that could lead at once. The current leader does not count.
 pub(crate) fn list_loaded_voters(metrics: &Metrics, peers: &Peers) -> BTreeSet<u64> {
-    let is_loaded = |id: &u64| {
-        let Some(report) = peers.fresh_report(*id) else { return false };
-        let has_good_disk = !report.disk_is_slow && report.room <= Some(Room::Enough);
-        let serves = !report.health.is_out_of_service && report.linked_voters != Some(0);
-        report.health.is_loading == Some(false) && has_good_disk && serves
-    };
-
-    let others = metrics.membership_config.voter_ids().filter(|id| Some(*id) != metrics.current_leader);
-    others.filter(is_loaded).collect()
+    let loaded = describe_others(metrics, peers).into_iter().filter(Voter::could_lead_at_once);
+    loaded.map(|voter| voter.id).collect()
 }
 
 #[cfg(all(test, not(simulated)))]
@@ -54,7 +95,9 @@ mod tests {
 
     use super::*;
     use crate::base::peer::PingReply;
+    use crate::base::settings::Timing;
     use crate::base::types::Node;
+    use crate::election::Delays;
     use crate::transport::authority::Authority;
     use crate::transport::connection::Connection;
     use crate::transport::{Dialer, Tls};
@@ -83,16 +126,17 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let (metrics, peers, voter) = two_voters(&listener);
 
+        let lease = Lease::new(Arc::new(Delays::new(Timing::default())));
         let disk = Disk::default();
         disk.space.set(Room::Low);
-        assert!(!campaigns_last(&disk, &metrics, &peers), "the voter has not reported yet");
+        assert!(!campaigns_last(&disk, &lease, &metrics, &peers), "the voter has not reported yet");
 
         voter.note_report(&PingReply { disk_room: Room::Enough.code(), ..PingReply::default() });
-        assert!(campaigns_last(&disk, &metrics, &peers));
+        assert!(campaigns_last(&disk, &lease, &metrics, &peers));
         assert_eq!(peers.room(2), Some(Room::Enough));
 
         voter.age_report(Duration::from_secs(4));
-        assert!(!campaigns_last(&disk, &metrics, &peers), "the voter is silent");
+        assert!(!campaigns_last(&disk, &lease, &metrics, &peers), "the voter is silent");
         assert_eq!(peers.room(2), None);
     }
 
@@ -111,6 +155,7 @@ mod tests {
             (PingReply { disk_room: Room::Low.code(), ..loaded() }, false, "a full disk"),
             (PingReply { linked_voters: Some(0), ..loaded() }, false, "no majority"),
             (PingReply { is_out_of_service: true, ..loaded() }, false, "out of service"),
+            (PingReply { has_stepped_down: true, ..loaded() }, false, "it has failed as leader"),
             (loaded(), true, "it is fit"),
         ] {
             voter.note_report(&report);

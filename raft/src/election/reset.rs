@@ -26,9 +26,8 @@ use crate::transport::Peers;
 
 /// Time between two candidates, so that the first has its votes before the second asks, on a fast network.
 const STAGGER: Duration = Duration::from_millis(20);
-/// How much later a replica starts its election when its disk is slow or nearly full, or when it cannot reach a
-/// majority.
-const WORSE_DISK_DELAY: Duration = Duration::from_secs(1);
+/// How much later a replica starts its election when another voter would be a better leader.
+const WORSE_LEADER_DELAY: Duration = Duration::from_secs(1);
 /// How often a follower looks for proof that the leader's process has ended, and checks whether its turn to start an
 /// election has come.
 const POLL: Duration = Duration::from_millis(1);
@@ -114,7 +113,7 @@ async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
             let (voters, campaigns_last) = {
                 let metrics = raft.metrics();
                 let metrics = metrics.borrow_watched();
-                (metrics.membership_config.voter_ids().count(), priority::campaigns_last(disk, &metrics, peers))
+                (metrics.membership_config.voter_ids().count(), priority::campaigns_last(disk, lease, &metrics, peers))
             };
 
             let now = TypeConfig::now();
@@ -157,11 +156,10 @@ async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
         let lease_end = last_message.unwrap_or(reset_at) + lease.shortest();
         let Some(rank) = rank_under(raft, leader) else { return };
 
-        // A replica with a worse disk, or one that cannot reach a majority, lets all other voters go first.
-        let campaigns_last = priority::campaigns_last(disk, &raft.metrics().borrow_watched(), peers);
-        let disk_delay = if campaigns_last { WORSE_DISK_DELAY } else { Duration::ZERO };
+        let campaigns_last = priority::campaigns_last(disk, lease, &raft.metrics().borrow_watched(), peers);
+        let delay = if campaigns_last { WORSE_LEADER_DELAY } else { Duration::ZERO };
         let stagger = measure_stagger(raft, peers);
-        let turn = lease_end + stagger * rank + disk_delay + measure_loading_delay(raft, peers, lease);
+        let turn = lease_end + stagger * rank + delay + measure_loading_delay(raft, peers, lease);
         let turn = if round == 0 { turn } else { turn.max(TypeConfig::now() + stagger * (rank + 2)) };
         TypeConfig::sleep_until(turn).await;
 

@@ -1,14 +1,15 @@
-//! Decides when a disk is slow, and to which replica a leader with a slow disk transfers leadership. The functions here
-//! are pure: they know no clock, no Raft and no connections.
+//! [`Slowness`]: decides when a disk is slow. It is pure: it knows no clock, no Raft and no connections.
 //!
 //! The duration of a log sync is sampled in *slots* of half a second. Slow is relative: for several slots in a row,
-//! each sync must take longer than a heartbeat interval *and* several times longer than another voter's. Where all
-//! disks are slow, a transfer would not help.
+//! each sync must take longer than a heartbeat interval *and* several times longer than another voter's.
+//!
+//! Load makes all disks slow, but not at the same moments and not by the same amount. So a disk's best slot is compared
+//! with the other disk's worst, and a sync that has more to write may take longer.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::disk::space::Room;
+use crate::disk::Speed;
 
 /// Number of consecutive slots that must be slow for a disk to count as slow, or fast for it to count as recovered.
 const SLOTS: usize = 5;
@@ -16,139 +17,86 @@ const SLOTS: usize = 5;
 const QUIET_MAX: u32 = 20;
 /// How many times faster another voter's disk must be for this replica's disk to count as slow.
 const TIMES_FASTER: u32 = 3;
-/// How many entries the next leader may lack. A replica stores this many in far less time than an election takes.
-const LAG_ENTRIES_MAX: u64 = 1_024;
+/// A follower receives the log in *pieces* of this size, and may sync each by itself. The leader has all entries at
+/// once, and syncs up to `PIECES_MAX` pieces together.
+const PIECE_BYTES: u64 = 1 << 20;
+const PIECES_MAX: u32 = 4;
 
-/// How long syncs took in each of the last slots that had any.
-#[derive(Clone, Debug, Default)]
-pub(super) struct RecentSyncs {
-    slots: VecDeque<Duration>,
-    quiet: u32,
-}
-
-impl RecentSyncs {
-    /// Adds the measurement of another slot.
-    pub(super) fn push(&mut self, sync: Option<Duration>) {
-        match sync {
-            Some(sync) => {
-                self.quiet = 0;
-                self.slots.push_back(sync);
-                if self.slots.len() > SLOTS {
-                    self.slots.pop_front();
-                }
-            }
-            None => {
-                self.quiet = self.quiet.saturating_add(1);
-                if self.quiet >= QUIET_MAX {
-                    self.slots.clear();
-                }
-            }
-        }
-    }
-
-    /// The measurements, once there are enough for a decision.
-    fn complete(&self) -> Option<impl Iterator<Item = Duration>> {
-        (self.slots.len() >= SLOTS).then(|| self.slots.iter().copied())
-    }
-
-    /// The shortest sync time of the last slots.
-    pub(super) fn fastest(&self) -> Option<Duration> {
-        self.complete()?.min()
-    }
-
-    /// The longest sync time of the last slots.
-    fn slowest(&self) -> Option<Duration> {
-        self.complete()?.max()
-    }
-
-    /// The median sync time of the last slots.
-    pub(super) fn median(&self) -> Option<Duration> {
-        let mut sorted: Vec<Duration> = self.slots.iter().copied().collect();
-        sorted.sort_unstable();
-        sorted.get(sorted.len() / 2).copied()
-    }
-}
-
-/// What the leader knows about another voter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Voter {
-    pub(super) id: u64,
-    /// The duration of a sync of the voter's log, by its recent report.
-    pub(super) sync: Option<Duration>,
-    /// Whether the voter considers its own disk slow.
-    pub(super) is_slow: bool,
-    /// How much room the voter's disk has, by its recent report.
-    pub(super) room: Option<Room>,
-    /// Whether the voter answers the leader, and reaches a majority itself.
-    pub(super) answers: bool,
-    /// Whether the voter is still loading its indexes.
-    pub(super) is_loading: bool,
-    /// The number of entries of the leader's log that the voter has not stored yet.
-    pub(super) lag_entries: u64,
-}
-
-/// Whether any other voter's syncs are several times faster than `sync`.
-fn others_are_faster(sync: Duration, voters: &[Voter]) -> bool {
-    voters.iter().filter_map(|voter| voter.sync).any(|other| other * TIMES_FASTER <= sync)
+/// A slot that had a sync.
+#[derive(Clone, Copy, Debug)]
+struct BusySlot {
+    sync: Duration,
+    /// How many pieces a sync had to write.
+    pieces: u32,
 }
 
 /// Whether a disk counts as slow. It becomes slow in comparison with the other voters' disks, and recovers by its own
 /// measurements.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Slowness {
     /// A sync that takes longer than this is slow.
     limit: Duration,
+    slots: VecDeque<BusySlot>,
+    /// The number of slots since the last sync.
+    quiet: u32,
     is_slow: bool,
 }
 
 impl Slowness {
     pub(super) const fn new(limit: Duration) -> Self {
-        Self { limit, is_slow: false }
+        Self { limit, slots: VecDeque::new(), quiet: 0, is_slow: false }
     }
 
-    pub(super) const fn is_slow(&self) -> bool {
-        self.is_slow
-    }
+    /// Adds the measurement of another slot, at whose end `pending_bytes` of the log were not durable yet.
+    pub(super) fn add_slot(&mut self, sync: Option<Duration>, pending_bytes: u64) {
+        let Some(sync) = sync else {
+            self.quiet = self.quiet.saturating_add(1);
+            if self.quiet >= QUIET_MAX {
+                self.slots.clear();
+            }
+            return;
+        };
 
-    pub(super) fn update(&mut self, own: &RecentSyncs, voters: &[Voter]) {
-        if self.is_slow {
-            // The disk recovers only below half of the limit, so that a disk near the limit does not change back and
-            // forth.
-            self.is_slow = own.slowest().is_none_or(|sync| sync >= self.limit / 2);
-        } else {
-            let slow = own.fastest().filter(|sync| *sync >= self.limit);
-            self.is_slow = slow.is_some_and(|sync| others_are_faster(sync, voters));
+        let pieces = u32::try_from(pending_bytes.div_ceil(PIECE_BYTES)).unwrap_or(PIECES_MAX);
+        self.quiet = 0;
+        self.slots.push_back(BusySlot { sync, pieces: pieces.clamp(1, PIECES_MAX) });
+        if self.slots.len() > SLOTS {
+            self.slots.pop_front();
         }
     }
 
-    /// Chooses the voter to which a leader with a slow disk transfers leadership, if any. A candidate's disk must be
-    /// much faster than the leader's, not much slower than the fastest candidate's, and have at least as much room as
-    /// the leader's. Candidates that have their indexes go first, and of those the one with the most complete log.
-    pub(super) fn successor(&self, own: &RecentSyncs, room: Room, voters: &[Voter]) -> Option<u64> {
-        // The disk may have been slow earlier; only its current speed counts.
-        let sync = own.fastest().filter(|sync| self.is_slow && *sync >= self.limit)?;
+    /// Judges the disk. `best_other` is the slowest recent sync of the other voter with the fastest disk.
+    pub(super) fn judge(&mut self, best_other: Option<Duration>) -> Speed {
+        let mut faster_sync = None;
+        if self.holds_throughout(|sync| sync >= self.limit) {
+            faster_sync = self.slots.iter().map(|slot| slot.sync / slot.pieces / TIMES_FASTER).min();
+            self.is_slow |= best_other.is_some_and(|other| Some(other) <= faster_sync);
+        } else if self.holds_throughout(|sync| sync < self.limit / 2) {
+            // The disk recovers only below half of the limit, so that a disk near the limit does not change back and
+            // forth.
+            self.is_slow = false;
+        }
 
-        let has_room = |voter: &Voter| voter.room.is_none_or(|other| other <= room);
-        let able =
-            |voter: &&Voter| voter.answers && !voter.is_slow && has_room(voter) && voter.lag_entries <= LAG_ENTRIES_MAX;
-        let faster: Vec<(Duration, &Voter)> = voters
-            .iter()
-            .filter(able)
-            .filter_map(|voter| Some((voter.sync?, voter)))
-            .filter(|(other, _)| *other * TIMES_FASTER <= sync)
-            .collect();
+        let mut syncs: Vec<Duration> = self.slots.iter().map(|slot| slot.sync).collect();
+        syncs.sort_unstable();
+        Speed {
+            typical_sync: syncs.get(syncs.len() / 2).copied(),
+            slowest_sync: syncs.last().copied(),
+            is_slow: self.is_slow,
+            faster_sync,
+        }
+    }
 
-        let best = faster.iter().map(|(other, _)| *other).min()?;
-        let fast_enough = (best * TIMES_FASTER).max(self.limit / 4);
-        let candidates = faster.into_iter().filter(|(other, _)| *other <= fast_enough);
-        candidates
-            .min_by_key(|(other, voter)| (voter.is_loading, voter.lag_entries, *other, voter.id))
-            .map(|(_, voter)| voter.id)
+    /// Whether there are enough slots for a decision, and `holds` is true for the sync of each.
+    fn holds_throughout(&self, holds: impl Fn(Duration) -> bool) -> bool {
+        self.slots.len() == SLOTS && self.slots.iter().all(|slot| holds(slot.sync))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use quilt_test_support::Rng;
+
     use super::*;
 
     const LIMIT: Duration = ms(40);
@@ -157,159 +105,103 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn recent(slots: &[u64]) -> RecentSyncs {
-        let mut recent = RecentSyncs::default();
-        slots.iter().for_each(|slot| recent.push(Some(ms(*slot))));
-        recent
-    }
-
-    fn voter(id: u64, sync_ms: u64) -> Voter {
-        Voter {
-            id,
-            sync: Some(ms(sync_ms)),
-            is_slow: false,
-            room: Some(Room::Enough),
-            answers: true,
-            is_loading: false,
-            lag_entries: 0,
-        }
-    }
-
-    fn successor(own: &[u64], voters: &[Voter]) -> Option<u64> {
-        let own = recent(own);
+    fn measure(slots: &[u64], pending_bytes: u64) -> Slowness {
         let mut slowness = Slowness::new(LIMIT);
-        slowness.update(&own, voters);
-        slowness.successor(&own, Room::Enough, voters)
+        slots.iter().for_each(|slot| slowness.add_slot(Some(ms(*slot)), pending_bytes));
+        slowness
     }
 
-    /// Leadership is transferred once the disk has been slow for two and a half seconds without a break, and several
-    /// times slower than another one.
+    fn is_slow(own: &[u64], pending_bytes: u64, other: &[u64]) -> bool {
+        measure(own, pending_bytes).judge(measure(other, 0).judge(None).slowest_sync).is_slow
+    }
+
+    /// A disk is slow once it has been so for two and a half seconds without a break, and several times slower than
+    /// another one.
     #[test]
     fn only_a_lasting_and_clear_difference_matters() {
-        let voters = [voter(2, 1), voter(3, 2)];
-        assert_eq!(successor(&[50, 60, 50, 55, 50], &voters), Some(2));
-        assert_eq!(successor(&[5_000, 50, 500, 1_000, 50], &voters), Some(2));
-        assert_eq!(successor(&[50, 60, 50, 55], &voters), None, "not for long enough");
-        assert_eq!(successor(&[900, 900, 1, 900, 900], &voters), None, "with a break");
-        assert_eq!(successor(&[39, 39, 39, 39, 39], &voters), None, "not slow enough");
-        assert_eq!(successor(&[50; 5], &[voter(2, 50), voter(3, 17)]), None, "all are slow");
-        assert_eq!(successor(&[50; 5], &[]), None, "the only voter");
+        assert!(is_slow(&[50, 60, 50, 55, 50], 0, &[1]));
+        assert!(is_slow(&[5_000, 50, 500, 1_000, 50], 0, &[1]));
+        assert!(!is_slow(&[50, 60, 50, 55], 0, &[1]), "not for long enough");
+        assert!(!is_slow(&[900, 900, 1, 900, 900], 0, &[1]), "with a break");
+        assert!(!is_slow(&[39; 5], 0, &[1]), "not slow enough");
+        assert!(!is_slow(&[50; 5], 0, &[17]), "all are slow");
+        assert!(!is_slow(&[50; 5], 0, &[]), "the only voter");
     }
 
-    /// A voter that does not answer, lags, has a slow disk or has not reported is skipped. Of the remaining voters, the
-    /// one with the most complete log is chosen.
     #[test]
-    fn the_successor_is_healthy_and_has_the_most_complete_log() {
-        let slow = [2_000; 5];
-        let lagging = |id, lag_entries| Voter { lag_entries, ..voter(id, 1) };
-        assert_eq!(successor(&slow, &[lagging(2, 7), lagging(3, 4), lagging(4, 1_025)]), Some(3));
-        assert_eq!(successor(&slow, &[lagging(2, 7), Voter { answers: false, ..voter(3, 1) }]), Some(2));
-        assert_eq!(successor(&slow, &[lagging(2, 7), Voter { is_slow: true, ..voter(3, 1) }]), Some(2));
-        assert_eq!(successor(&slow, &[lagging(2, 7), Voter { is_loading: true, ..voter(3, 1) }]), Some(2));
-        assert_eq!(successor(&slow, &[Voter { is_loading: true, ..voter(3, 1) }]), Some(3), "there is no other");
-        assert_eq!(successor(&slow, &[lagging(2, 7), Voter { sync: None, ..voter(3, 1) }]), Some(2));
-        assert_eq!(successor(&slow, &[lagging(2, 7), Voter { room: Some(Room::Low), ..voter(3, 1) }]), Some(2));
-        assert_eq!(successor(&slow, &[lagging(2, 7), Voter { room: None, ..voter(3, 1) }]), Some(3), "not reported");
-        assert_eq!(successor(&slow, &[lagging(2, 7), voter(3, 300)]), Some(2), "the other disk is almost slow");
-        assert_eq!(
-            successor(&slow, &[lagging(2, 7), voter(3, 9)]),
-            Some(3),
-            "fast enough, and its log is more complete"
-        );
-        assert_eq!(successor(&slow, &[lagging(2, 1_025), Voter { answers: false, ..voter(3, 1) }]), None);
+    fn a_larger_sync_may_take_longer() {
+        assert!(!is_slow(&[200; 5], 60 << 20, &[50; 5]), "four times the bytes in four times the time");
+        assert!(is_slow(&[200; 5], 1 << 20, &[50; 5]), "the same bytes");
+        assert!(is_slow(&[600; 5], 60 << 20, &[50; 5]), "a backlog excuses no more than one sync can write");
+        assert!(is_slow(&[100, 600, 1_100, 1_600, 2_100], 60 << 20, &[5; 5]), "it hangs under load");
+    }
+
+    /// The other voter's report is a second and a half old, so most of its slots are from before the stall.
+    #[test]
+    fn a_stall_of_all_disks_makes_none_slow() {
+        assert!(!is_slow(&[500, 1_000, 1_500, 2_000, 2_500], 0, &[1, 1, 1, 300, 800]));
+    }
+
+    /// One disk serves both replicas at a speed that changes every few seconds, and that each slot misses by up to a
+    /// half. The leader syncs up to four times as much as the follower, whose reports are up to two seconds old.
+    #[test]
+    fn load_on_a_shared_disk_makes_none_slow() {
+        let mut rng = Rng::new(1);
+        let mut leader = Slowness::new(LIMIT);
+        let mut follower = Slowness::new(LIMIT);
+        let mut reports = VecDeque::from([None; 4]);
+        let (mut piece_ms, mut pieces) = (2, 1);
+
+        let mut slow_slots = 0;
+        for slot in 0..100_000 {
+            if slot % 8 == 0 {
+                piece_ms = *rng.one(&[2, 10, 40, 200, 2_000]);
+                pieces = rng.between(1, 4);
+            }
+            let mut draw_sync = || rng.between(piece_ms * 2 / 3, piece_ms * 3 / 2);
+            leader.add_slot(Some(ms(draw_sync() * pieces)), pieces * PIECE_BYTES);
+            follower.add_slot(Some(ms(draw_sync())), 0);
+
+            reports.pop_front();
+            reports.push_back(follower.judge(None).slowest_sync);
+            let speed = leader.judge(reports[rng.index(4)]);
+            assert!(!speed.is_slow, "slot {slot}: {leader:?}, {reports:?}");
+            slow_slots += u32::from(speed.faster_sync.is_some());
+        }
+
+        assert!(slow_slots > 10_000, "{slow_slots}");
     }
 
     /// Measurements are discarded after a long time without any sync, but not after a short one.
     #[test]
     fn a_long_silence_discards_measurements() {
-        let mut own = recent(&[50; 4]);
-        (1..QUIET_MAX).for_each(|_| own.push(None));
-        own.push(Some(ms(50)));
-        assert_eq!(own.fastest(), Some(ms(50)));
+        let mut slowness = measure(&[60; 4], 0);
+        (1..QUIET_MAX).for_each(|_| slowness.add_slot(None, 0));
+        slowness.add_slot(Some(ms(60)), 0);
+        assert_eq!(slowness.judge(None).faster_sync, Some(ms(20)));
 
-        (0..QUIET_MAX).for_each(|_| own.push(None));
-        assert_eq!(own.fastest(), None);
-        assert_eq!(own.median(), None);
+        (0..QUIET_MAX).for_each(|_| slowness.add_slot(None, 0));
+        assert_eq!(slowness.judge(None), Speed::default());
     }
 
     /// A slow disk counts as slow until it has been fast for a while, however fast the other voters' disks are. A
     /// single fast moment is not enough.
     #[test]
     fn a_slow_disk_recovers_by_its_own_measurements() {
-        let voters = [voter(2, 1)];
-        let mut slowness = Slowness::new(LIMIT);
-        let mut own = recent(&[50; 5]);
-        slowness.update(&own, &voters);
-        assert!(slowness.is_slow());
+        let mut slowness = measure(&[50; 5], 0);
+        assert!(slowness.judge(Some(ms(1))).is_slow);
 
         for sync in [1, 1, 25, 1, 1, 1, 1] {
-            own.push(Some(ms(sync)));
-            slowness.update(&own, &[]);
-            assert!(slowness.is_slow(), "{own:?}");
-            assert_eq!(slowness.successor(&own, Room::Enough, &voters), None, "it is not slow now");
+            slowness.add_slot(Some(ms(sync)), 0);
+            let speed = slowness.judge(None);
+            assert!(speed.is_slow, "{slowness:?}");
+            assert_eq!(speed.faster_sync, None, "it is not slow now");
         }
 
-        own.push(Some(ms(1)));
-        slowness.update(&own, &[]);
-        assert!(!slowness.is_slow());
+        slowness.add_slot(Some(ms(1)), 0);
+        assert!(!slowness.judge(None).is_slow);
 
-        own.push(Some(ms(50)));
-        slowness.update(&own, &voters);
-        assert!(!slowness.is_slow());
-    }
-
-    /// Over days of randomly changing disks, leadership is only transferred away from a slow disk, and only to one that
-    /// is several times faster at that moment; and it is transferred sometimes.
-    #[test]
-    fn leadership_is_never_transferred_to_a_worse_disk() {
-        let mut rng = quilt_test_support::Rng::new(1);
-        let mut draw = |end| rng.below(end);
-        let mut disks = [
-            (RecentSyncs::default(), Slowness::new(LIMIT)),
-            (RecentSyncs::default(), Slowness::new(LIMIT)),
-            (RecentSyncs::default(), Slowness::new(LIMIT)),
-        ];
-        let mut habits = [1_u64; 3];
-        let mut leader = 0_usize;
-        let mut moved = 0;
-
-        for _ in 0..500_000 {
-            if draw(40) == 0 {
-                habits[draw(3) as usize] = [0, 1, 1, 5, 30, 60, 400, 5_000][draw(8) as usize];
-            }
-            for ((own, _), habit) in disks.iter_mut().zip(habits) {
-                own.push((habit > 0).then(|| ms(habit + draw(habit + 1))));
-            }
-
-            let voters: Vec<Voter> = (0..3)
-                .map(|at| Voter {
-                    id: at as u64,
-                    sync: disks[at].0.median(),
-                    is_slow: disks[at].1.is_slow(),
-                    room: None,
-                    answers: true,
-                    is_loading: false,
-                    lag_entries: draw(3),
-                })
-                .collect();
-            let others = |at: usize| voters.iter().copied().filter(|voter| voter.id != at as u64).collect::<Vec<_>>();
-            for (at, (own, slowness)) in disks.iter_mut().enumerate() {
-                slowness.update(own, &others(at));
-            }
-
-            let (own, slowness) = &disks[leader];
-            if let Some(next) = slowness.successor(own, Room::Enough, &others(leader)) {
-                let next = usize::try_from(next).expect("small");
-                assert_ne!(next, leader);
-                let theirs = disks[next].0.median().expect("known");
-                let ours = own.fastest().expect("known");
-                assert!(ours >= LIMIT);
-                assert!(ours >= theirs * 3);
-                leader = next;
-                moved += 1;
-            }
-        }
-
-        assert!(moved > 1_000, "{moved}");
+        slowness.add_slot(Some(ms(50)), 0);
+        assert!(!slowness.judge(Some(ms(1))).is_slow);
     }
 }

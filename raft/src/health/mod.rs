@@ -1,5 +1,5 @@
 //! The tasks that watch whether a replica can serve. They publish what they find in [`crate::request::contact`], and
-//! make a leader hand over when another voter would do better.
+//! leave it to [`crate::leader::succession`] whether a leader goes on leading.
 //!
 //! - [`monitor`]: whether linearizable reads succeed.
 //! - [`progress`]: whether writes are forwarded, committed and applied.

@@ -1,10 +1,10 @@
-//! [`ProgressWatch`]: checks whether writes make progress, and makes a leader step down if the other voters would do
-//! better without that leader.
+//! [`ProgressWatch`]: checks whether writes make progress, and reports an [`Obstacle`] if the other voters would do
+//! better without this leader.
 //!
 //! Heartbeats and reads are small and need no disk, so they succeed over a link that drops large packets, and with a
 //! disk that hangs. So each replica looks at what has become of real writes once in every *step*, which is one second.
 //!
-//! Commits that *stall* are only reported. Entries that are *stuck* make the leader step down.
+//! Commits that *stall* only make the replicas unready. Entries that are *stuck* are an obstacle.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,9 +15,9 @@ use openraft::type_config::TypeConfigExt;
 
 use crate::apply::requests::Requests;
 use crate::apply::state_machine::Raft;
-use crate::base::host::until_next_check;
+use crate::base::host::{until_next_check, watch};
 use crate::base::types::{Metrics, TypeConfig};
-use crate::leader::membership::{Membership, Obstacle};
+use crate::election::choice::Obstacle;
 use crate::request::contact::{Health, STEP, STEPS};
 use crate::state::applied::Applied;
 use crate::transport::liveness::{alive, matched_index};
@@ -31,10 +31,6 @@ const MOVING_ENDS_AFTER: u32 = 60;
 /// A step with slow reads outweighs this many steps without slow reads, because a follower stops reporting slow reads
 /// whenever a read ends.
 const SLOW_READS_WEIGHT: u32 = 2;
-
-/// A leader that has stepped down leads again if no other leader is elected within this many steps. Its log may be the
-/// only one with which a replica can win an election.
-const RESUME_AFTER: u32 = 2 * STEPS;
 
 /// The state of the first entry that is not committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,6 +92,10 @@ impl Standstill {
         self.last = now;
     }
 
+    fn forget_obstacles(&mut self) {
+        *self = Self { last: self.last, uncommitted: self.uncommitted, ..Self::default() };
+    }
+
     fn commits_stall(&self) -> bool {
         let steps_max = if self.last.pending == Pending::Moving { MOVING_STALLS_AFTER } else { STEPS };
         self.uncommitted >= steps_max
@@ -116,7 +116,8 @@ pub(crate) struct ProgressWatch {
     pub(crate) peers: Arc<Peers>,
     pub(crate) applied: Arc<Applied>,
     pub(crate) requests: Arc<Requests>,
-    pub(crate) membership: Arc<Membership>,
+    /// The latest term whose leadership this replica has given up.
+    pub(crate) transferred_term: watch::Receiver<u64>,
     pub(crate) health: Arc<Health>,
 }
 
@@ -126,8 +127,6 @@ impl ProgressWatch {
         let mut standstill = Standstill::default();
         let mut term = 0;
         let mut unforwarded: u32 = 0;
-        // The number of steps since this leader has stepped down, if it has.
-        let mut stepped_down = None;
         loop {
             TypeConfig::sleep(until_next_check(STEP)).await;
             let metrics = self.raft.metrics().borrow_watched().clone();
@@ -136,7 +135,6 @@ impl ProgressWatch {
                 term = metrics.current_term;
                 standstill = Standstill::default();
                 unforwarded = 0;
-                stepped_down = None;
             }
 
             // The count of steps without forwarding falls only slowly: a client pauses before it repeats a write that
@@ -152,23 +150,12 @@ impl ProgressWatch {
             standstill.add_sample(if leads { self.take_sample(&metrics) } else { Sample::default() });
             self.health.commits_stall.store(standstill.commits_stall(), Ordering::Relaxed);
 
-            stepped_down = match stepped_down {
-                None => {
-                    let Some(obstacle) = standstill.find_obstacle() else { continue };
-                    let has_stepped_down = self.membership.step_down(obstacle);
-                    has_stepped_down.then_some(0)
-                }
-                Some(RESUME_AFTER) => {
-                    self.membership.resume_leading(term);
-                    standstill = Standstill {
-                        last: standstill.last,
-                        uncommitted: standstill.uncommitted,
-                        ..Standstill::default()
-                    };
-                    None
-                }
-                Some(steps) => Some(steps + 1),
-            };
+            // A leader that has stepped down may lead again in the same term, and then gets a fresh chance.
+            if *self.transferred_term.borrow() >= term {
+                standstill.forget_obstacles();
+            }
+            *self.health.obstacle.lock() = standstill.find_obstacle();
+            self.health.reported.notify_one();
         }
     }
 
@@ -190,7 +177,9 @@ impl ProgressWatch {
         let voters = || metrics.membership_config.voter_ids();
         let quorum = voters().count() / 2 + 1;
         let answering = voters().filter(|id| alive(metrics, &self.peers, *id));
-        let others: Vec<_> = answering.filter_map(|id| Some((id, self.peers.fresh_report(id)?))).collect();
+        let mut others: Vec<_> = answering.filter_map(|id| Some((id, self.peers.fresh_report(id)?))).collect();
+        // A voter that has stepped aside refuses the entries of any leader, so it counts like one that is down.
+        others.retain(|(_, report)| !report.is_aside());
         let count =
             |holds: &dyn Fn(u64, &PeerReport) -> bool| others.iter().filter(|(id, report)| holds(*id, report)).count();
 

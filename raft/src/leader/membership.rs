@@ -1,11 +1,11 @@
 //! [`Membership`]: changes the membership on the leader, one change at a time. It adds a learner, promotes it once it
-//! has caught up, demotes and removes voters, and transfers leadership. It refuses a change that would cost the quorum.
+//! has caught up, demotes and removes voters, and transfers leadership on request. It refuses a change that would cost
+//! the quorum.
 //!
 //! openraft adds or removes one voter with a single entry (Raft dissertation, section 4.1). A leader that runs quiltd
 //! 0.3.0 or earlier uses joint consensus instead (Raft dissertation, section 4.3), and may leave a change half done.
 //! This module adds the order of the steps and the checks that protect the operator.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,12 +25,12 @@ use crate::base::peer::Member;
 use crate::base::types::{Metrics, Node, TypeConfig};
 use crate::disk::Disk;
 use crate::disk::space::Room;
-use crate::election::Lease;
+use crate::election::choice::Voter;
 use crate::election::leadership::Leadership;
-use crate::election::priority::list_loaded_voters;
+use crate::election::priority::describe_others;
 use crate::leader::feature_level::Levels;
 use crate::transport::Peers;
-use crate::transport::liveness::{alive, has_answered_since, last_contact_ms, matched_index};
+use crate::transport::liveness::{alive, has_answered_since, is_left_behind, last_contact_ms, matched_index};
 use crate::transport::reach::Reach;
 
 const LEFT_BEHIND: &str = "it does not keep up with the log";
@@ -42,9 +42,6 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// How long a change waits for the voters that it relies on to receive what is committed. After this time the change is
 /// refused, but the voters keep catching up, so a retry may succeed.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
-
-/// A new leader that has loaded its indexes within this time keeps its leadership.
-const LOADED_WITHIN: Duration = Duration::from_millis(200);
 
 /// A learner does not become a voter while a sync of its log takes this long, and several times as long as the
 /// leader's.
@@ -290,7 +287,7 @@ impl Membership {
             let waited = self.raft.wait(Some(ANSWER_WITHIN)).metrics(has_answered, "the next leader answers").await;
             waited.map_err(|_| does_not_answer(to))?;
         } else {
-            let has_successor = |metrics: &Metrics| self.choose_successor(metrics, &current_voters(metrics)).is_some();
+            let has_successor = |metrics: &Metrics| self.choose_successor(metrics).is_some();
             self.wait_for_first_answers(has_successor).await?;
         }
 
@@ -328,7 +325,7 @@ impl Membership {
             Some(to) if !alive(metrics, &self.peers, to) => return Err(does_not_answer(to)),
             Some(to) => to,
             None => {
-                let best = self.choose_successor(metrics, &voters);
+                let best = self.choose_successor(metrics);
                 best.ok_or_else(|| AdminError::Refused("no other voter answers that could lead".into()))?
             }
         };
@@ -345,21 +342,10 @@ impl Membership {
         Ok(to)
     }
 
-    /// Chooses among the other voters that answer and keep up.
-    ///
-    /// Prefers the one with the most disk room, then the healthiest (serving its clients, connected to a majority, no
-    /// slow disk), then one that has its indexes, then the one with the longest log.
-    fn choose_successor(&self, metrics: &Metrics, voters: &BTreeSet<u64>) -> Option<u64> {
-        let others = voters.iter().copied().filter(|id| *id != self.id && alive(metrics, &self.peers, *id));
-        let able = others.filter(|id| !is_left_behind(metrics, &self.peers, *id));
-
-        able.max_by_key(|id| {
-            let report = self.peers.fresh_report(*id);
-            let is_loading = report.as_ref().is_some_and(|report| report.health.is_loading == Some(true));
-            let flaws = report
-                .map(|report| (report.health.is_out_of_service, report.linked_voters == Some(0), report.disk_is_slow));
-            (Reverse((self.room(*id), flaws.unwrap_or_default(), is_loading)), matched_index(metrics, *id))
-        })
+    /// Chooses the best of the other voters that answer and keep up.
+    fn choose_successor(&self, metrics: &Metrics) -> Option<u64> {
+        let able = describe_others(metrics, &self.peers).into_iter().filter(|voter| voter.follows);
+        able.min_by_key(Voter::rank).map(|voter| voter.id)
     }
 
     async fn transfer_to(&self, to: u64) -> Result<(), AdminError> {
@@ -368,85 +354,6 @@ impl Membership {
             self.transferred_term.send_replace(metrics.current_term);
         }
         self.raft.trigger().transfer_leader(to).await.map_err(|_| AdminError::Stopped)
-    }
-
-    /// Transfers leadership to a voter unless a membership change is under way. Calls `begun` just before.
-    pub(crate) async fn hand_over_unless_busy(&self, to: u64, begun: impl FnOnce() + Send) {
-        let Ok(_turn) = self.turn.try_lock() else { return };
-        begun();
-        if self.transfer_to(to).await.is_err() {
-            tracing::debug!("Raft has stopped");
-        }
-    }
-
-    /// If this replica is elected while it loads its indexes, transfers leadership to a voter that has them. That
-    /// happens if this replica had the longer log, so that the other voter could not win. Returns once the loading is
-    /// over.
-    pub(crate) async fn give_way_while_loading(&self, lease: &Lease, mut leadership: watch::Receiver<Leadership>) {
-        while leadership.changed().await.is_ok() && lease.loading.is_loading() {
-            let Some(leader) = leadership.borrow_and_update().held() else { continue };
-            // The leader or an operator had a reason to choose this replica.
-            if lease.follows_transfer(leader.term) {
-                continue;
-            }
-
-            // Only voters count that had their indexes at the election. When all replicas start together, they load at
-            // the same time, and a transfer to the first that is done would gain little.
-            let loaded = list_loaded_voters(&self.metrics(), &self.peers);
-            TypeConfig::sleep(LOADED_WITHIN).await;
-
-            let _turn = self.turn.lock().await;
-            let metrics = self.metrics();
-            if lease.loading.is_loading()
-                && leadership.borrow().held() == Some(leader)
-                && let Some(to) =
-                    self.choose_successor(&metrics, &(&loaded & &list_loaded_voters(&metrics, &self.peers)))
-            {
-                tracing::info!(to, "this replica is still loading its indexes: handing leadership over");
-                if let Err(error) = self.hand_over(&metrics, Some(to), FullDisk::Refused).await {
-                    tracing::info!(%error, "leadership not transferred");
-                }
-            }
-        }
-    }
-
-    /// If this replica leads, transfers leadership to `to`, because that voter reaches more of the other voters. Does
-    /// not wait for a membership change that is under way, because the broken links may block that change too.
-    pub(crate) async fn give_way(&self, to: u64) {
-        let metrics = self.metrics();
-        if metrics.state != openraft::ServerState::Leader || *self.transferred_term.borrow() >= metrics.current_term {
-            return;
-        }
-        // Keep leading if that voter lags: it could not win the election, and this replica would have given up its
-        // leadership for nothing.
-        if is_left_behind(&metrics, &self.peers, to) {
-            return;
-        }
-
-        tracing::warn!(to, "this replica and other voters cannot connect to each other: handing leadership over");
-        if self.transfer_to(to).await.is_err() {
-            tracing::debug!("Raft has stopped");
-        }
-    }
-
-    /// Ends this leadership without naming a successor, because a named successor would first have to receive the whole
-    /// log. The heartbeats end, and the other voters elect a leader. Returns whether there was a leadership to end.
-    pub(crate) fn step_down(&self, obstacle: Obstacle) -> bool {
-        let metrics = self.metrics();
-        let leads =
-            metrics.state == openraft::ServerState::Leader && *self.transferred_term.borrow() < metrics.current_term;
-        if leads {
-            tracing::warn!("this replica gives up its leadership: {obstacle}");
-            self.transferred_term.send_replace(metrics.current_term);
-        }
-        leads
-    }
-
-    /// Takes back [`Membership::step_down`]: this replica sends heartbeats again, and counts as the leader once a
-    /// quorum answers them.
-    pub(crate) fn resume_leading(&self, term: u64) {
-        tracing::warn!("no other replica was elected: this one leads again");
-        self.transferred_term.send_replace(term - 1);
     }
 
     /// Waits until a learner has stored everything that the log held at the time of the request, and has answered
@@ -562,14 +469,6 @@ fn find_majority_without(
     }))
 }
 
-/// Whether a member lacks committed entries, and reports that it has not served its clients for several seconds. It may
-/// still answer heartbeats.
-fn is_left_behind(metrics: &Metrics, peers: &Peers, id: u64) -> bool {
-    let committed = metrics.cluster_committed.as_ref().map(|id| id.index);
-    let is_out_of_service = peers.fresh_report(id).is_some_and(|report| report.health.is_out_of_service);
-    is_out_of_service && matched_index(metrics, id) < committed
-}
-
 fn does_not_answer(to: u64) -> AdminError {
     AdminError::Refused(format!("replica {to} does not answer the leader, so it cannot take over leadership"))
 }
@@ -583,15 +482,4 @@ fn to_admin_result(result: WriteResult) -> Result<(), AdminError> {
         Err(RaftError::APIError(error)) => Err(AdminError::Refused(error.to_string())),
         Err(RaftError::Fatal(_)) => Err(AdminError::Stopped),
     }
-}
-
-/// Why a leader steps down.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Obstacle {
-    #[error("its entries do not reach a majority; check the MTU and the bandwidth of its links")]
-    Replication,
-    #[error("it does not apply committed entries; check its disk")]
-    Apply,
-    #[error("a majority waits long for its answers; check its links")]
-    Reads,
 }

@@ -118,9 +118,15 @@ pub(super) async fn assemble(
         peers: Arc::clone(&peers),
         control: control.clone(),
     });
-    let (transferred, transferred_term) = watch::channel(0);
-    let membership =
-        Membership::new(id, raft.clone(), Arc::clone(&peers), Arc::clone(&disk), Arc::clone(&levels), transferred);
+    let transferred_term = watch::Sender::new(0);
+    let membership = Membership::new(
+        id,
+        raft.clone(),
+        Arc::clone(&peers),
+        Arc::clone(&disk),
+        Arc::clone(&levels),
+        transferred_term.clone(),
+    );
     let retention = Retention {
         raft: raft.clone(),
         log: Arc::clone(&log),

@@ -22,6 +22,7 @@ use crate::health::progress::ProgressWatch;
 use crate::health::watchdog::watch_threads;
 use crate::leader::feature_level::Levels;
 use crate::leader::housekeeping::Housekeeping;
+use crate::leader::succession::Succession;
 use crate::repair::log_guard::LogGuard;
 use crate::repair::scan::Scan;
 use crate::repair::stopper::Stopper;
@@ -40,7 +41,7 @@ const DAMAGE_CHECK: Duration = Duration::from_millis(500);
 pub(super) struct Wiring {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) destination: watch::Sender<Destination>,
-    pub(super) transferred_term: watch::Receiver<u64>,
+    pub(super) transferred_term: watch::Sender<u64>,
     pub(super) delays: Arc<Delays>,
     pub(super) levels: Arc<Levels>,
     pub(super) written: Arc<Written>,
@@ -75,7 +76,7 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
         peers: Arc::clone(peers),
         delays: Arc::clone(&delays),
         lease: Arc::clone(&inner.lease),
-        transferred_term: transferred_term.clone(),
+        transferred_term: transferred_term.subscribe(),
     };
     TypeConfig::spawn(heartbeats.run());
 
@@ -94,7 +95,7 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
         applied,
         peers,
         lease,
-        transferred_term,
+        transferred_term.subscribe(),
         leadership,
     ));
 
@@ -105,7 +106,7 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
     keep_house(inner, written);
     TypeConfig::spawn(inner.retention.clone().run());
     forward_requests(inner);
-    track_leader(inner, role, destination);
+    track_leader(inner, role.clone(), destination);
 
     stop_on_damage(inner);
     watch_disk(inner);
@@ -116,21 +117,25 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
     }
     become_ready(inner);
     if options.checks_contact {
-        monitor_health(inner);
+        monitor_health(inner, transferred_term.subscribe());
     }
-    if options.loading.is_loading() {
-        give_way_while_loading(inner);
-    }
+    settle_succession(inner, role, transferred_term);
 }
 
-fn give_way_while_loading(inner: &Inner) {
-    let membership = Arc::clone(&inner.membership);
-    let lease = Arc::clone(&inner.lease);
-    let leadership = inner.leadership.clone();
-    TypeConfig::spawn(async move { membership.give_way_while_loading(&lease, leadership).await });
+fn settle_succession(inner: &Inner, role: Role, transferred_term: watch::Sender<u64>) {
+    let succession = Succession {
+        raft: inner.raft.clone(),
+        role,
+        peers: Arc::clone(&inner.peers),
+        disk: Arc::clone(&inner.disk),
+        lease: Arc::clone(&inner.lease),
+        health: Arc::clone(&inner.health),
+        transferred_term,
+    };
+    TypeConfig::spawn(succession.run());
 }
 
-fn monitor_health(inner: &Inner) {
+fn monitor_health(inner: &Inner, transferred_term: watch::Receiver<u64>) {
     let monitor = Monitor {
         raft: inner.raft.clone(),
         peers: Arc::clone(&inner.peers),
@@ -145,7 +150,7 @@ fn monitor_health(inner: &Inner) {
         peers: Arc::clone(&inner.peers),
         applied: Arc::clone(&inner.applied),
         requests: Arc::clone(&inner.requests),
-        membership: Arc::clone(&inner.membership),
+        transferred_term,
         health: Arc::clone(&inner.health),
     };
     TypeConfig::spawn(progress.run());
@@ -225,13 +230,12 @@ fn track_leader(inner: &Inner, role: Role, destination: watch::Sender<Destinatio
 fn watch_disk(inner: &Inner) {
     let timing = inner.options.timing;
     let watch = DiskWatch {
-        id: inner.options.id.0,
         disk: Arc::clone(&inner.disk),
         log: Arc::clone(&inner.log),
         raft: inner.raft.clone(),
         peers: Arc::clone(&inner.peers),
         lease: Arc::clone(&inner.lease),
-        membership: Arc::clone(&inner.membership),
+        health: Arc::clone(&inner.health),
         slow: Duration::from_millis(timing.heartbeat_ms),
         election: Duration::from_millis(timing.election_max_ms),
         stalled: inner.options.disk_stalled,
@@ -327,7 +331,7 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         raft: inner.raft.clone(),
         removal: Arc::clone(&inner.removal),
         guard: Arc::clone(&guard),
-        membership: Arc::clone(&inner.membership),
+        health: Arc::clone(&inner.health),
     };
     TypeConfig::spawn(pinger.run());
 

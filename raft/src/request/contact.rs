@@ -9,8 +9,12 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
 use crate::base::host::watch;
 use crate::base::settings::LEASE_MAX;
+use crate::election::choice::Obstacle;
 
 /// Contact is lost after this long without a confirmation. This equals the longest *lease*, the time after a heartbeat
 /// in which a follower votes for no other replica, so an election does not count as a loss.
@@ -57,6 +61,10 @@ pub(crate) struct Health {
     pub(crate) contact: watch::Sender<Contact>,
     /// The read index of the last confirmation.
     pub(crate) confirmed_index: watch::Sender<u64>,
+    /// What keeps this replica from making progress as leader.
+    pub(crate) obstacle: Mutex<Option<Obstacle>>,
+    /// Wakes [`crate::leader::succession`] after each check of the disk, the links or the progress.
+    pub(crate) reported: Notify,
     /// The last call that carried writes to the leader has failed on its way.
     pub(crate) forwarding_fails: AtomicBool,
     /// Writes have not reached the leader for several seconds.
@@ -74,6 +82,8 @@ impl Health {
         Self {
             contact: watch::Sender::new(contact),
             confirmed_index: watch::Sender::new(0),
+            obstacle: Mutex::default(),
+            reported: Notify::new(),
             forwarding_fails: AtomicBool::default(),
             forwarding_stalls: AtomicBool::default(),
             commits_stall: AtomicBool::default(),

@@ -259,6 +259,7 @@ fn build_report(service: &Service, peer: u64) -> PingReply {
         milestone_hash_high: milestone_hash.0,
         milestone_hash_low: milestone_hash.1,
         log_sync_us: service.disk.sync().map_or(0, micros),
+        slowest_log_sync_us: service.disk.speed().slowest_sync.map_or(0, micros),
         disk_is_slow: service.disk.is_slow(),
         wall_ms: wall_ms(),
         disk_room: service.disk.space.room().code(),
@@ -268,7 +269,8 @@ fn build_report(service: &Service, peer: u64) -> PingReply {
         is_only_member: service.raft.metrics().borrow_watched().membership_config.nodes().count() == 1,
         feature_level: service.feature_level,
         undialable: service.peers.undialable(),
-        linked_voters: Some(reach.linked_voters()),
+        linked_voters: reach.linked_voters(),
+        has_stepped_down: service.lease.has_stepped_down(),
         is_out_of_service: service.health.is_out_of_service(),
         commits_stall: service.health.commits_stall.load(Ordering::Relaxed),
         leader_is_slow: service.health.leader_is_slow.load(Ordering::Relaxed)

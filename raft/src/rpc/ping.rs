@@ -1,6 +1,6 @@
 //! [`Pinger`]: pings all peers once a second. A ping shows an idle peer that this replica is alive, and the peer
-//! answers with a *report* on its own state. With the reports, the pinger compares state hashes, and gives up this
-//! replica's leadership if the other voters cannot connect to this replica.
+//! answers with a *report* on its own state. With the reports, the pinger compares state hashes, and records the
+//! links that are broken.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use crate::base::host::until_next_check;
 use crate::base::peer::PingReply;
 use crate::base::types::TypeConfig;
 use crate::disk::snapshot::SnapshotHome;
-use crate::leader::membership::Membership;
 use crate::repair::log_guard::LogGuard;
 use crate::repair::removal::Removal;
+use crate::request::contact::Health;
 use crate::state::applied::Applied;
 use crate::state::hash_consensus::{Diverged, HashConsensus};
 use crate::transport::connection::Connection;
-use crate::transport::reach::{ROUNDS_BROKEN, Reach};
+use crate::transport::reach::Reach;
 use crate::transport::{Peers, SILENCE_MAX};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ pub(crate) struct Pinger {
     pub(crate) alarms: Arc<Mutex<Vec<String>>>,
     pub(crate) raft: Raft,
     pub(crate) removal: Arc<Removal>,
-    pub(crate) membership: Arc<Membership>,
+    pub(crate) health: Arc<Health>,
     pub(crate) guard: Arc<LogGuard>,
 }
 
@@ -48,7 +48,6 @@ impl Pinger {
     pub(crate) async fn run(self) {
         let hashes = HashConsensus::default();
         let mut known = BTreeSet::new();
-        let mut rounds_behind = 0;
         loop {
             let peers = self.peers.all();
             // Retry the data connections that could not be opened: only a successful attempt shows that such a link
@@ -73,7 +72,8 @@ impl Pinger {
             let own = self.raft.metrics().borrow_watched().membership_config.log_id().as_ref().map_or(0, |id| id.index);
             self.removal.record_round(own, &replies.into_iter().flatten().collect::<Vec<_>>());
             self.compare_hashes(&hashes, peers.len() + 1, &mut known);
-            self.check_reach(&mut rounds_behind).await;
+            self.peers.broken_links.record_round(&Reach::new(&self.raft.metrics().borrow_watched(), &self.peers));
+            self.health.reported.notify_one();
 
             TypeConfig::sleep(until_next_check(INTERVAL)).await;
         }
@@ -87,22 +87,6 @@ async fn ping(connection: Arc<Connection>) -> Option<PingReply> {
 }
 
 impl Pinger {
-    /// Transfers leadership to a voter that has connections to more voters than this replica has.
-    ///
-    /// If this replica lacks a majority, it transfers at once. Otherwise it waits until there has been such a voter in
-    /// `ROUNDS_BROKEN` rounds of pings in a row, which `rounds_behind` counts.
-    async fn check_reach(&self, rounds_behind: &mut u32) {
-        let reach = Reach::new(&self.raft.metrics().borrow_watched(), &self.peers);
-        self.peers.broken_links.record_round(&reach);
-
-        let better = reach.better_leader();
-        *rounds_behind = if better.is_some() { ROUNDS_BROKEN.min(*rounds_behind + 1) } else { 0 };
-        let lastingly_better = if *rounds_behind == ROUNDS_BROKEN { better } else { None };
-        if let Some(to) = reach.successor().or(lastingly_better) {
-            self.membership.give_way(to).await;
-        }
-    }
-
     async fn ping_and_note_clock(&self, connection: &Arc<Connection>) -> Option<PingReply> {
         let asked_at = TypeConfig::now();
         let reply = ping(Arc::clone(connection)).await?;

@@ -138,11 +138,18 @@ pub(crate) struct PeerReport {
     /// The members to which the peer cannot open a connection.
     pub(crate) undialable: Vec<u64>,
     /// The number of voters with which the peer has connections in both directions, or 0 if they are no majority;
-    /// `None` from an earlier release.
+    /// `None` if the peer does not know it.
     pub(crate) linked_voters: Option<u32>,
     pub(crate) health: PeerHealth,
     /// When the report arrived.
     pub(crate) at: Instant,
+}
+
+impl PeerReport {
+    /// Whether the peer takes no log for lack of room. It then sets no limit to the leader's writes.
+    pub(crate) fn is_aside(&self) -> bool {
+        self.room == Some(Room::Out) && self.spare_bytes == Some(u64::MAX)
+    }
 }
 
 /// The part of a report about the peer's health. `peer.proto` describes the fields in detail. A peer that runs quiltd
@@ -154,6 +161,9 @@ pub(crate) struct PeerHealth {
     pub(crate) leader_is_slow: bool,
     pub(crate) is_syncing: bool,
     pub(crate) is_loading: Option<bool>,
+    pub(crate) has_stepped_down: bool,
+    /// The duration of the slowest recent sync of the peer's log. quiltd 0.5.0 reports only the typical one.
+    pub(crate) slowest_sync: Option<Duration>,
     pub(crate) last_log_id: Option<LogId>,
     /// The term and the last index that this replica has acknowledged to the peer.
     pub(crate) acknowledged: (u64, u64),
@@ -289,12 +299,15 @@ impl Connection {
         // Index 0 usually means that the peer has no membership. But the first membership has that index too, and that
         // membership excludes this replica if the peer has started alone.
         let has_membership = reply.membership_index > 0 || reply.is_only_member;
+        let slowest_sync = Duration::from_micros(reply.slowest_log_sync_us.max(reply.log_sync_us));
         let health = PeerHealth {
             is_out_of_service: reply.is_out_of_service,
             commits_stall: reply.commits_stall,
             leader_is_slow: reply.leader_is_slow,
             is_syncing: reply.is_syncing,
             is_loading: reply.is_loading,
+            has_stepped_down: reply.has_stepped_down,
+            slowest_sync: Some(slowest_sync).filter(|sync| !sync.is_zero()),
             last_log_id: reply.last_log_id.map(convert::id_in),
             acknowledged: (reply.acknowledged_term, reply.acknowledged_index),
             received_bits_per_second: reply.received_bits_per_second,

@@ -35,6 +35,14 @@ pub(crate) fn alive(metrics: &Metrics, peers: &Peers, id: u64) -> bool {
     id == metrics.id || answered() && peers.is_connected(id)
 }
 
+/// Whether a member lacks committed entries, and reports that it has not served its clients for several seconds. It may
+/// still answer heartbeats.
+pub(crate) fn is_left_behind(metrics: &Metrics, peers: &Peers, id: u64) -> bool {
+    let committed = metrics.cluster_committed.as_ref().map(|id| id.index);
+    let is_out_of_service = peers.fresh_report(id).is_some_and(|report| report.health.is_out_of_service);
+    is_out_of_service && matched_index(metrics, id) < committed
+}
+
 /// The voters that do not answer this replica's heartbeats, or this replica's pings if it does not lead.
 pub(crate) fn silent_voters(metrics: &Metrics, peers: &Peers) -> Vec<u64> {
     let answers = |id: u64| match metrics.state {

@@ -4,10 +4,8 @@
 //! follower opens itself. So a replica behind a firewall or with a new address can be elected and stay leader while its
 //! followers serve nothing.
 //!
-//! A replica *reaches* a voter if each can open a connection to the other. A leader that does not reach a majority
-//! transfers leadership at once to a voter that does, and lets the other voters start elections first. If there is no
-//! such voter, the leader stays. A leader that does reach a majority transfers leadership only to a voter that has
-//! reached more voters for `ROUNDS_BROKEN` rounds of pings in a row.
+//! A replica *reaches* a voter if each can open a connection to the other. [`crate::election::choice`] prefers a
+//! leader that reaches more voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,22 +14,11 @@ use openraft::alias::StoredMembershipOf;
 use parking_lot::Mutex;
 
 use crate::base::types::{Metrics, TypeConfig};
-use crate::disk::space::Room;
 use crate::transport::Peers;
-use crate::transport::liveness::matched_index;
 
 /// A link counts as broken after this many rounds of pings in a row in which it could not be opened. The link to a peer
 /// that has just started is opened in less time.
-pub(crate) const ROUNDS_BROKEN: u32 = 4;
-
-/// A voter that reaches a majority. The greatest `Candidate`, by the derived order, is the best leader.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Candidate {
-    has_good_disk: bool,
-    linked_voters: u32,
-    matched_index: Option<u64>,
-    id: u64,
-}
+const ROUNDS_BROKEN: u32 = 4;
 
 /// What one replica knows about the connections between all members.
 pub(crate) struct Reach {
@@ -43,7 +30,6 @@ pub(crate) struct Reach {
     reporting: BTreeSet<u64>,
     /// This replica, and the peers that it has a connection with.
     running: BTreeSet<u64>,
-    best: Option<Candidate>,
 }
 
 impl Reach {
@@ -53,7 +39,6 @@ impl Reach {
         let mut undialable: BTreeSet<_> = peers.undialable().into_iter().map(|to| (id, to)).collect();
         let mut reporting = BTreeSet::from([id]);
         let mut running = BTreeSet::from([id]);
-        let mut best = None;
 
         for (peer, _) in membership.nodes() {
             if peers.is_running(*peer) {
@@ -63,17 +48,9 @@ impl Reach {
             let Some(report) = peers.fresh_report(*peer) else { continue };
             reporting.insert(*peer);
             undialable.extend(report.undialable.iter().map(|to| (*peer, *to)));
-
-            if let Some(linked_voters @ 1..) = report.linked_voters
-                && membership.voter_ids().any(|voter| voter == *peer)
-            {
-                let has_good_disk = !report.disk_is_slow && report.room <= Some(Room::Enough);
-                let matched_index = matched_index(metrics, *peer);
-                best = best.max(Some(Candidate { has_good_disk, linked_voters, matched_index, id: *peer }));
-            }
         }
 
-        Self { id, membership, undialable, reporting, running, best }
+        Self { id, membership, undialable, reporting, running }
     }
 
     fn is_linked(&self, peer: u64) -> bool {
@@ -90,23 +67,15 @@ impl Reach {
     }
 
     /// The number of voters that this replica is known to dial and be dialled by, itself included; 0 if they are no
-    /// majority.
-    pub(crate) fn linked_voters(&self) -> u32 {
-        self.count_majority(|voter| self.reporting.contains(voter) && self.is_linked(*voter))
+    /// majority, and `None` while that depends on voters that have not reported.
+    pub(crate) fn linked_voters(&self) -> Option<u32> {
+        let known = self.count_majority(|voter| self.reporting.contains(voter) && self.is_linked(*voter));
+        (known > 0 || self.linked_voters_max() == 0).then_some(known)
     }
 
-    /// The voter that should lead instead of this replica, if this replica is known to lack a majority.
-    pub(crate) fn successor(&self) -> Option<u64> {
-        let best = self.best?;
-        let lacks_majority = self.count_majority(|voter| self.is_linked(*voter)) == 0;
-        lacks_majority.then_some(best.id)
-    }
-
-    /// A voter with a good disk that reaches more voters than this replica, so that more voters would serve their
-    /// clients if it led.
-    pub(crate) fn better_leader(&self) -> Option<u64> {
-        let own = self.count_majority(|voter| self.is_linked(*voter));
-        self.best.filter(|best| best.has_good_disk && best.linked_voters > own).map(|best| best.id)
+    /// The number of voters to which no link is known to be broken, this replica included; 0 if they are no majority.
+    pub(crate) fn linked_voters_max(&self) -> u32 {
+        self.count_majority(|voter| self.is_linked(*voter))
     }
 
     /// The pairs of running members of which the first cannot dial the second.
@@ -160,7 +129,7 @@ mod tests {
     use crate::base::types::Node;
 
     /// The view of replica 1 of three, which has answers to its pings from both other replicas.
-    fn reach(undialable: &[(u64, u64)], best: Option<(u64, u32)>) -> Reach {
+    fn reach(undialable: &[(u64, u64)]) -> Reach {
         let all = BTreeSet::from([1, 2, 3]);
         let nodes: BTreeMap<_, _> = all.iter().map(|id| (*id, Node::new(format!("10.0.0.{id}:7443")))).collect();
         let membership = Membership::new(vec![all.clone()], nodes).expect("every voter is a node");
@@ -170,42 +139,31 @@ mod tests {
             undialable: undialable.iter().copied().collect(),
             reporting: all.clone(),
             running: all,
-            best: best.map(|(id, linked_voters)| Candidate {
-                has_good_disk: true,
-                linked_voters,
-                matched_index: None,
-                id,
-            }),
         }
     }
 
     #[test]
-    fn a_replica_gives_way_only_to_one_that_reaches_more() {
-        let choices = |undialable, best| {
-            let reach = reach(undialable, best);
-            (reach.successor(), reach.better_leader())
-        };
-        assert_eq!(choices(&[(2, 1), (3, 1)], Some((2, 2))), (Some(2), Some(2)));
-        assert_eq!(choices(&[(1, 2), (3, 1)], Some((3, 2))), (Some(3), Some(3)));
-        assert_eq!(choices(&[(2, 1)], Some((3, 3))), (None, Some(3)), "it has a majority with replica 3");
-        assert_eq!(choices(&[(2, 1)], Some((3, 2))), (None, None), "replica 2 would not serve either");
-        assert_eq!(choices(&[(2, 1), (1, 3)], None), (None, None), "nobody has a majority");
+    fn a_link_counts_only_if_it_works_in_both_directions() {
+        assert_eq!(reach(&[]).linked_voters(), Some(3));
+        assert_eq!(reach(&[(2, 3)]).linked_voters(), Some(3));
+        assert_eq!(reach(&[(2, 1)]).linked_voters(), Some(2));
+        assert_eq!(reach(&[(2, 1), (3, 1)]).linked_voters(), Some(0));
+        assert_eq!(reach(&[(1, 2), (3, 1)]).linked_voters(), Some(0));
     }
 
     #[test]
-    fn a_silent_voter_does_not_count_for_a_majority() {
-        let mut reach = reach(&[(2, 1)], Some((2, 2)));
-        assert_eq!(reach.linked_voters(), 2);
-
+    fn a_silent_voter_neither_makes_a_majority_nor_breaks_it() {
+        let mut reach = reach(&[(2, 1)]);
         reach.reporting.remove(&3);
-        assert_eq!(reach.linked_voters(), 0);
-        assert_eq!(reach.successor(), None);
+
+        assert_eq!(reach.linked_voters(), None);
+        assert_eq!(reach.linked_voters_max(), 2);
     }
 
     #[test]
     fn only_a_lasting_failure_between_running_replicas_is_an_alarm() {
         let links = BrokenLinks::default();
-        let mut reach = reach(&[(2, 1), (1, 3)], None);
+        let mut reach = reach(&[(2, 1), (1, 3)]);
         reach.running.remove(&3);
 
         let mut rounds = (0..=ROUNDS_BROKEN).map(|_| {

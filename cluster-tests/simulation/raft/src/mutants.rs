@@ -89,8 +89,8 @@ pub const MUTANTS: &[Mutant] = &[
     // Availability.
     mutant(
         "leader that nobody can dial stays",
-        "rpc/ping.rs",
-        "self.membership.give_way(to).await",
+        "leader/succession.rs",
+        "self.hand_over(term, to, reason).await",
         "tracing::debug!(to, \"this leader stays\")",
     ),
     mutant(
@@ -101,11 +101,11 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     // The two bugs above also disable this second way to step down. Otherwise it would hide them: the leader would
     // still step down a few seconds later, because its followers make no progress.
-    mutant("leader that nobody can dial stays", "health/progress.rs", STEP_DOWN, "false"),
-    mutant("failed dial of the data connection ignored", "health/progress.rs", STEP_DOWN, "false"),
+    mutant("leader that nobody can dial stays", "leader/succession.rs", STEP_DOWN, ""),
+    mutant("failed dial of the data connection ignored", "leader/succession.rs", STEP_DOWN, ""),
     mutant("joiner with a full disk promoted", "leader/membership.rs", "report.room > Some(Room::Enough)", "false"),
     // Faults that never heal.
-    mutant("leader that cannot commit stays", "health/progress.rs", STEP_DOWN, "false"),
+    mutant("leader that cannot commit stays", "leader/succession.rs", STEP_DOWN, ""),
     mutant(
         "ready whenever reads are confirmed",
         "health/monitor.rs",
@@ -207,5 +207,5 @@ pub const MUTANTS: &[Mutant] = &[
 ];
 
 const APPLY_INPUT: &str = "codec::input(&entry)?";
-const STEP_DOWN: &str = "self.membership.step_down(obstacle)";
+const STEP_DOWN: &str = "self.step_down(term, obstacle).await";
 const SENT_TXN: &str = "Arc::clone(&open.txn)";
