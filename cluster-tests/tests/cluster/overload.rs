@@ -2,8 +2,13 @@
 
 use anyhow::Result;
 use cluster_tests::overload::{self, Form, Kind};
+use tokio::sync::Mutex;
+
+/// Each test needs all CPUs. nextest runs it alone, and this lock does so for `cargo test`.
+static ALONE: Mutex<()> = Mutex::const_new(());
 
 async fn run(kind: Kind, form: Form) -> Result<()> {
+    let _alone = ALONE.lock().await;
     Box::pin(overload::run(kind, form, |report| println!("{report}"))).await
 }
 
@@ -13,22 +18,38 @@ async fn large_gets_with_the_admin_key_kill_no_replica() -> Result<()> {
     run(Kind::LargeGets, Form::Sample).await
 }
 
-/// The kinds run one after the other, since each needs all CPUs.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes; needs root"]
-async fn goodput_survives_overload_in_the_long_form() -> Result<()> {
-    use Kind::{LargeGets, LargeLists, LargeWrites, Reconnects, SmallWrites, UnreadWatches};
+async fn goodput_survives_small_writes_in_the_long_form() -> Result<()> {
+    run(Kind::SmallWrites, Form::Long).await
+}
 
-    let mut failures = Vec::new();
-    for kind in [SmallWrites, LargeWrites, LargeGets, LargeLists, UnreadWatches, Reconnects] {
-        if std::env::var_os("ONLY").is_some_and(|only| !only.to_string_lossy().contains(&format!("{kind:?}"))) {
-            continue;
-        } // TEMP
-        if let Err(error) = run(kind, Form::Long).await {
-            failures.push(format!("{kind:?}: {error:#}"));
-        }
-    }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes; needs root"]
+async fn goodput_survives_large_writes_in_the_long_form() -> Result<()> {
+    run(Kind::LargeWrites, Form::Long).await
+}
 
-    anyhow::ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    Ok(())
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes; needs root"]
+async fn goodput_survives_large_gets_in_the_long_form() -> Result<()> {
+    run(Kind::LargeGets, Form::Long).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes; needs root"]
+async fn goodput_survives_large_lists_in_the_long_form() -> Result<()> {
+    run(Kind::LargeLists, Form::Long).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes; needs root"]
+async fn goodput_survives_unread_watches_in_the_long_form() -> Result<()> {
+    run(Kind::UnreadWatches, Form::Long).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes; needs root"]
+async fn goodput_survives_reconnects_in_the_long_form() -> Result<()> {
+    run(Kind::Reconnects, Form::Long).await
 }
