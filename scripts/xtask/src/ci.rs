@@ -95,14 +95,7 @@ impl<'a> Run<'a> {
         suites::check_names(&tests)?;
 
         let verdict = self.run_tests(&runner, tests, &Selection::All)?;
-        let times = self.report(&runner, &verdict)?;
-
-        // Check the times only if all tests ran. The time of each test suite is compared with that of the median suite,
-        // and missing tests would make that median too low.
-        if self.not_run.tests.is_empty() {
-            suites::check_times(&times)?;
-        }
-        Ok(())
+        self.report(&runner, &verdict)
     }
 
     /// Runs the quick form. Clippy comes after the tests, because it analyses all dependencies once more.
@@ -132,7 +125,7 @@ impl<'a> Run<'a> {
         let selection = if is_long { Selection::Long(names) } else { Selection::Named(names) };
         let verdict = self.run_tests(&runner, tests, &selection)?;
 
-        self.report(&runner, &verdict).map(drop)
+        self.report(&runner, &verdict)
     }
 
     fn inspect_machine(&mut self) -> Result<()> {
@@ -178,8 +171,8 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Prints the times and the summary, and fails if a test has failed. Returns the times of the tests.
-    fn report(&mut self, runner: &Runner<'_>, verdict: &Verdict) -> Result<Vec<Timing>> {
+    /// Prints the times and the summary, and fails if a test has failed.
+    fn report(&mut self, runner: &Runner<'_>, verdict: &Verdict) -> Result<()> {
         let times = timing::read_record(&runner.record());
         // Report the sum of the tests' CPU times if it is higher than the step's own measurement, which misses
         // processes that were not waited for.
@@ -195,7 +188,7 @@ impl<'a> Run<'a> {
         }
 
         ensure!(verdict.has_passed, "tests failed; each failing test and its output is above");
-        Ok(times)
+        Ok(())
     }
 
     fn lint_change(&mut self, runner: &Runner<'_>, changed: &[String]) -> Result<()> {

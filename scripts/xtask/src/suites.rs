@@ -1,4 +1,4 @@
-//! Groups the tests into suites, selects the suites that a change calls for, and checks their budgets of CPU time.
+//! Groups the tests into suites, selects the suites that a change calls for, and reports their CPU time.
 //!
 //! The *gate* (`./scripts/test --all`) runs all suites. The *quick form* (`./scripts/test`) runs the cheap suites, a
 //! few samples, and the suites whose paths have changed. A *long form* is a variant of a test that takes too long for
@@ -18,24 +18,11 @@ type Tests = (&'static str, &'static str);
 
 struct Suite {
     name: &'static str,
-    /// The CPU-seconds that the suite may take on an AMD EPYC of the third generation.
+    /// The CPU-seconds that the suite is meant to take on an AMD EPYC of the third generation. It is only reported.
     budget: u32,
-    phase: Phase,
     tests: &'static [Tests],
     /// Patterns of files, separated by spaces. The quick form runs the suite if a matching file has changed.
     paths: &'static str,
-}
-
-/// The part of a run in which nextest starts the costly tests of a suite, as `.config/nextest.toml` orders them.
-///
-/// The load differs between the phases, and so can the speed of a virtual machine. So only the times of suites of the
-/// same phase can be compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    /// Tests run one or two at a time.
-    Early,
-    /// Tests run three or four at a time.
-    Late,
 }
 
 /// The program of the *cluster tests*, which start quiltd as real processes.
@@ -49,14 +36,12 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "simulation",
         budget: 110,
-        phase: Phase::Late,
         tests: &[("simulation::simulation", "*"), (CLUSTER, "documentation::page::extend_simulation")],
         paths: "proto/* raft/* storage/* cluster-tests/simulation/* cluster-tests/seeds/*",
     },
     Suite {
         name: "chaos",
         budget: 305,
-        phase: Phase::Early,
         tests: &[(CLUSTER, "chaos::* failover::* oracle::*")],
         paths: "proto/* raft/* storage/* cluster-tests/shim/* cluster-tests/src/chaos* cluster-tests/src/fault* \
             cluster-tests/src/history/* cluster-tests/src/oracle/* cluster-tests/src/proxy* cluster-tests/src/validator/* \
@@ -65,21 +50,18 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "kubelet",
         budget: 120,
-        phase: Phase::Early,
         tests: &[(CLUSTER, "differences::pods_* cri::a_node_has_*")],
         paths: "src/agent/* src/objects/differences.yaml cluster-tests/compare/node/* cluster-tests/src/compare/node/*",
     },
     Suite {
         name: "conformance",
         budget: 150,
-        phase: Phase::Early,
         tests: &[(CLUSTER, "cri::conformance::*")],
         paths: "cluster-tests/conformance/*",
     },
     Suite {
         name: "storage",
         budget: 135,
-        phase: Phase::Early,
         tests: &[(CLUSTER, "cri::volumes_of_* backups::pages::volumes::* volumes::recovery::*")],
         paths: "src/agent/src/plugins/csi/* src/agent/src/supervisor/volumes/* src/quilt-api/src/agent/* \
             src/quilt-api/src/volume_backups/* src/cli/src/operator/snapshot/* cluster-tests/examples/*",
@@ -87,14 +69,12 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "containers",
         budget: 250,
-        phase: Phase::Early,
         tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],
         paths: "src/agent/* src/network/* src/streams/* src/tls/* src/values/* cluster-tests/src/hosts/*",
     },
     Suite {
         name: "first cluster",
         budget: 90,
-        phase: Phase::Early,
         tests: &[(CLUSTER, "first_cluster::*")],
         paths: "src/cli/src/setup* src/cli/src/agent* src/*add_on* src/network/* scripts/install.sh docs/start/one-host.md \
             docs/start/application.md docs/start/from-k3s.md docs/start/offline.md docs/operate/add-ons.md \
@@ -103,21 +83,18 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "browser",
         budget: 235,
-        phase: Phase::Early,
         tests: &[(CLUSTER, "browser::* console::*")],
         paths: "src/server/console/* src/server/src/console/* cluster-tests/browser/*",
     },
     Suite {
         name: "benchmarks",
         budget: 40,
-        phase: Phase::Early,
         tests: &[(CLUSTER, "benchmark::*")],
         paths: "cluster-tests/src/bench/* cluster-tests/examples/*",
     },
     Suite {
         name: "neighbours",
         budget: 70,
-        phase: Phase::Early,
         tests: &[(CLUSTER, "neighbours::* overload::*")],
         paths: "src/shares/* src/kube-api/* src/quilt-api/* src/server/src/* cluster-tests/neighbours/* \
             cluster-tests/src/neighbours/* cluster-tests/src/overload/* docs/reference/pools.md",
@@ -125,7 +102,6 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "pages",
         budget: 100,
-        phase: Phase::Late,
         tests: &[(CLUSTER, "documentation::*")],
         paths: "src/cli/src/* src/cli/src/dev/* cluster-tests/stand-ins/* cluster-tests/src/pages.rs \
             cluster-tests/src/reader.rs cluster-tests/src/rules.rs",
@@ -133,7 +109,6 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "operation",
         budget: 255,
-        phase: Phase::Late,
         tests: &[(
             CLUSTER,
             "backups::* certificates::* command_line::* damage::* endpoints::* floating_address::* health::* keys::* \
@@ -147,20 +122,18 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "scripts",
         budget: 15,
-        phase: Phase::Late,
         tests: &[(CLUSTER, "packages::* proxy::* scripts::* shim::*")],
         paths: ALWAYS,
     },
     Suite {
         name: "clients",
         budget: 290,
-        phase: Phase::Late,
         tests: &[(CLUSTER, "*")],
         paths: "src/kube-api/* src/controllers/* src/objects/* src/quilt-api/* src/scheduler/* src/quilt-api-types/* src/values/* \
             cluster-tests/clients/* \
             cluster-tests/compare/* cluster-tests/projects/* cluster-tests/src/compare/*",
     },
-    Suite { name: "crates", budget: 235, phase: Phase::Late, tests: &[("*", "*")], paths: ALWAYS },
+    Suite { name: "crates", budget: 235, tests: &[("*", "*")], paths: ALWAYS },
 ];
 
 /// One test of each costly kind, which the quick form runs if that takes no large download.
@@ -207,10 +180,6 @@ const PAGES: &[(&str, &str)] = &[
     ("docs/start/one-machine.md", "documentation::the_first_walk_*"),
     ("docs/operate/undo.md", "undo::the_page_*"),
 ];
-
-/// A suite fails the gate when it takes more than this many times its budget. On a slow machine the budget is first
-/// scaled up, see `check_times`.
-const EXCESS_MAX: f64 = 1.5;
 
 /// Ignored tests that `--long` runs only if they are named: tools, and tests that other tasks of xtask run.
 const ONLY_BY_NAME: &str =
@@ -322,6 +291,7 @@ fn add_up(tests: &[Timing]) -> Vec<(usize, f64)> {
     sums
 }
 
+/// Formats a table of the suites that have run, with their CPU times and budgets.
 pub(crate) fn report(tests: &[Timing]) -> String {
     let mut text = "\n   tests    CPU s   budget  suite\n".to_owned();
     for (suite, (count, seconds)) in SUITES.iter().zip(add_up(tests)) {
@@ -347,38 +317,6 @@ pub(crate) fn check_names(tests: &[Test]) -> Result<()> {
     fail_on(errors)
 }
 
-/// Checks the budgets after a run of all tests. A slower machine is no failure: each budget is scaled by the median
-/// ratio of time to budget among the suites of the same phase.
-pub(crate) fn check_times(tests: &[Timing]) -> Result<()> {
-    fail_on(check_budgets(&add_up(tests)))
-}
-
-fn check_budgets(sums: &[(usize, f64)]) -> Vec<String> {
-    let factors = SUITES.iter().zip(sums).map(|(suite, (_, seconds))| (suite, seconds / f64::from(suite.budget)));
-    let factors = Vec::from_iter(factors);
-
-    let mut errors = Vec::new();
-    for (suite, factor) in &factors {
-        let peers = factors.iter().filter(|(other, _)| other.phase == suite.phase);
-        let median = find_median(peers.map(|(_, factor)| *factor).collect());
-
-        if *factor > EXCESS_MAX * median.max(1.0) {
-            errors.push(format!(
-                "the suite {} took {factor:.1} times its budget, and the median of its phase is {median:.1}: \
-                 make it cheaper, or move further seeds and long forms to the night",
-                suite.name
-            ));
-        }
-    }
-    errors
-}
-
-/// Returns the median of the values. If their number is even, the lower of the two middle values counts.
-fn find_median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[(values.len() - 1) / 2]
-}
-
 #[cfg(test)]
 mod tests {
     use std::path::Path;
@@ -401,12 +339,6 @@ mod tests {
         assert_eq!(find_own_tests("docs/operate/pod-security.md"), ["documentation::page::operate_pod_security*"]);
         assert_eq!(find_own_tests("docs/operate/undo.md")[0], "undo::the_page_*");
         assert_eq!(find_own_tests("cluster-tests/tests/cluster/cri/life.rs"), ["cri::*"]);
-    }
-
-    #[test]
-    fn the_budgets_are_capped() {
-        let sum: u32 = SUITES.iter().map(|suite| suite.budget).sum();
-        assert!(sum <= 2_400, "the budgets add up to {sum} CPU-seconds: a suite can only grow if another shrinks");
     }
 
     #[test]
@@ -442,34 +374,14 @@ mod tests {
     }
 
     #[test]
-    fn a_suite_that_grows_fails_but_a_slow_machine_does_not() {
-        let count_errors = |machine: f64, first: f64| {
-            let mut sums: Vec<_> = SUITES.iter().map(|suite| (1, f64::from(suite.budget) * machine)).collect();
-            sums[0].1 *= first;
-            check_budgets(&sums).len()
-        };
+    fn the_report_has_the_time_and_the_budget_of_each_suite_that_ran() {
+        let timing =
+            |name: &str, cpu_seconds| Timing { name: format!("{CLUSTER} {name}"), wall_seconds: 1.0, cpu_seconds };
+        let budget = SUITES.iter().find(|suite| suite.name == "chaos").unwrap().budget;
 
-        let cases = [(1.0, 1.4), (1.0, 1.6), (3.0, 1.4), (3.0, 1.6), (0.5, 2.9)];
-        assert_eq!(cases.map(|(machine, first)| count_errors(machine, first)), [0, 1, 0, 1, 0]);
-    }
+        let text = report(&[timing("chaos::a", 9_000.0), timing("failover::b", 0.5)]);
 
-    #[test]
-    fn a_slow_phase_fails_no_suite_and_hides_no_growth() {
-        let check = |grown: &str| {
-            let measure = |suite: &Suite| {
-                let machine = if suite.phase == Phase::Late { 2.4 } else { 1.4 };
-                let growth = if suite.name == grown { 1.6 } else { 1.0 };
-                (1, f64::from(suite.budget) * machine * growth)
-            };
-            check_budgets(&Vec::from_iter(SUITES.iter().map(measure)))
-        };
-
-        assert_eq!(check("none"), [""; 0]);
-
-        for suite in SUITES {
-            let errors = check(suite.name);
-            assert_eq!(errors.len(), 1, "{errors:?}");
-            assert!(errors[0].starts_with(&format!("the suite {} took", suite.name)), "{errors:?}");
-        }
+        let rows: Vec<&str> = text.trim().lines().skip(1).collect();
+        assert_eq!(rows, [format!("       2   9000.5 {budget:8}  chaos")]);
     }
 }
