@@ -12,8 +12,8 @@ use crate::runner::check;
 use crate::workspace::Workspace;
 use crate::{rocksdb, runner};
 
-/// The commit of the last release, quiltd 0.4.0.
-pub(crate) const RELEASED: &str = "a88c1f7";
+/// The commit of the last release, quiltd 0.5.0.
+pub(crate) const RELEASED: &str = "7f0d0f6";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -70,11 +70,11 @@ fn build(workspace: &Workspace, commit: &str, dir: &Path) -> Result<()> {
 
     let previous = Workspace::load_from(&source)?;
     let library = rocksdb::ensure_compiled(&previous, Target::NATIVE)?;
-    let arguments = ["--profile=ci", "--package=quiltd", &format!("--target-dir={}", target.display())];
+    let arguments = ["--package=quiltd", &format!("--target-dir={}", target.display())];
     check(previous.cargo().args(["build", "--locked"]).args(arguments).envs(library))
         .with_context(|| format!("quiltd {commit}"))?;
 
-    let built = target.join("ci/quiltd");
+    let built = target.join("debug/quiltd");
     let binary = dir.join("quiltd");
     std::fs::rename(&built, &binary).with_context(|| format!("cannot move {}", built.display()))?;
     for dir in [source, target] {

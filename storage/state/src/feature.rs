@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn released_levels_are_closed() {
         let count = |level| Feature::ALL.into_iter().filter(|feature| feature.level() == level).count();
-        assert_eq!([1, 2, 3].map(count), [1, 3, 5], "a new feature gets the level after these");
+        assert_eq!([1, 2, 3, 4].map(count), [1, 3, 5, 11], "a new feature gets the level after these");
     }
 
     #[test]

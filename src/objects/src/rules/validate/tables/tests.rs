@@ -179,11 +179,11 @@ fn count_rules(items: &[Item], rules: Rules) -> usize {
 /// apply only on the upgraded replicas.
 #[test]
 fn released_levels_get_no_new_rules() {
-    for (level, released) in [(Rules::LEVEL_2, 1_502), (Rules::LEVEL_3, 1_517)] {
+    for (level, released) in [(Rules::LEVEL_2, 1_502), (Rules::LEVEL_3, 1_517), (Rules::at(4), 1_517)] {
         let count: usize = TABLES.sets.iter().map(|items| count_rules(items, level)).sum();
         assert_eq!(
             count, released,
-            "give a new rule since=4, or put it below `if @since=4`: see docs/extend/a-rule.md"
+            "give a new rule since=5, or put it below `if @since=5`: see docs/extend/a-rule.md"
         );
     }
 }
