@@ -431,15 +431,42 @@ async fn a_backup_of_release_0_4_is_restored() -> Result<()> {
     check_backup("a88c1f7", 149).await
 }
 
-/// An add-on (a manifest that quiltd applies itself) that quiltd 0.4 has applied is not applied again.
-///
-/// That release's backup of a PersistentVolumeClaim can be restored, and a further backup can be taken.
 #[tokio::test]
 #[ignore = "needs nodes"]
 async fn add_ons_and_volume_backups_of_release_0_4_are_used() -> Result<()> {
+    check_outside("a88c1f7", |dir| unpack("a88c1f7", dir)).await
+}
+
+#[tokio::test]
+async fn data_of_release_0_5_is_served() -> Result<()> {
+    check_data(|dir| unpack("7f0d0f6", dir), &fixture("7f0d0f6", "expected.json"), 180, false).await
+}
+
+#[tokio::test]
+async fn data_of_a_killed_release_0_5_is_served() -> Result<()> {
+    let fill = |dir: &Path| unpack_archive(&fixture("7f0d0f6", "data-cut.tgz"), dir);
+    check_data(fill, &fixture("7f0d0f6", "expected-cut.json"), 241, false).await
+}
+
+#[tokio::test]
+async fn a_backup_of_release_0_5_is_restored() -> Result<()> {
+    check_backup("7f0d0f6", 154).await
+}
+
+#[tokio::test]
+#[ignore = "needs nodes"]
+async fn add_ons_and_volume_backups_of_release_0_5_are_used() -> Result<()> {
+    check_outside("7f0d0f6", |dir| unpack("7f0d0f6", dir)).await
+}
+
+/// Starts a cluster on the data that `fill` unpacks, with what `release` had outside its directory.
+///
+/// An add-on (a manifest that quiltd applies itself) that the release has applied is not applied again. Its backup of a
+/// PersistentVolumeClaim can be restored, and a further backup can be taken.
+async fn check_outside(release: &str, fill: fn(&Path) -> Result<()>) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let outside = directory.path();
-    extract(&fixture("a88c1f7", "outside.tgz"), outside)?;
+    extract(&fixture(release, "outside.tgz"), outside)?;
     // Files are applied in the order of their names, so once this namespace exists, the add-on file of the earlier
     // release has been handled too.
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "added-later"}});
@@ -452,7 +479,7 @@ async fn add_ons_and_volume_backups_of_release_0_4_are_used() -> Result<()> {
     write_wrapper(&outside.join("restic"), &format!("'{}'", prometheus::command("restic")?.join("' '")))?;
 
     let shape = Shape { replicas: 3, agents: 1 };
-    let plan = Plan { shape, program: Some(program), fill: Some(|dir| unpack("a88c1f7", dir)), ..Plan::default() };
+    let plan = Plan { shape, program: Some(program), fill: Some(fill), ..Plan::default() };
     let cluster = Cluster::launch(plan).await?;
     wait_for_level(&cluster).await?;
 
@@ -464,7 +491,7 @@ async fn add_ons_and_volume_backups_of_release_0_4_are_used() -> Result<()> {
     cluster.admin(1)?.patch("/api/admin/backups/schedule", &schedule).await?.expect(200)?;
 
     let replicas: Vec<&str> = cluster.manifest().replicas.iter().map(|replica| replica.api.as_str()).collect();
-    check_answers(&fixture("a88c1f7", "expected-outside.json"), 9, &replicas, cluster.ca_pem()).await?;
+    check_answers(&fixture(release, "expected-outside.json"), 9, &replicas, cluster.ca_pem()).await?;
 
     cluster.passed();
     Ok(())

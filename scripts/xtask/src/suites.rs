@@ -143,7 +143,7 @@ const SAMPLES: &[Tests] = &[
         "documentation::containers::the_readme_serves_nginx documentation::the_readme_walk_works main_job::* \
         chaos::scenario::kill_leader \
         documentation::page::start_daily_work documentation::every_page_* documentation::quoted_messages_exist \
-        browser::failover browser::unit_tests browser::every_file_* stored_data::data_of_release_0_4_is_served",
+        browser::failover browser::unit_tests browser::every_file_* stored_data::data_of_release_0_5_is_served",
     ),
     ("simulation::simulation", "busy_worlds_hold the_page_has_every_rule"),
 ];
