@@ -63,6 +63,6 @@ jobs:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: |
-          docs=$GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/docs
+          files=$GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME
           gh release create "$GITHUB_REF_NAME" ./* --verify-tag --title "quiltd ${GITHUB_REF_NAME#v}" \
-            --notes "See how to [install]($docs/start/install.md) and how to [upgrade]($docs/operate/upgrading.md)."
+            --notes "See [the changes and upgrade steps]($files/CHANGELOG.md), and how to [install]($files/docs/start/install.md)."
