@@ -10,7 +10,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use prost::Message;
-use quilt_proto::state::{Acknowledge, Compact, DropCluster, Expire, ForgetClusters, RegisterSession, Sweep, command};
+use quilt_proto::state::{
+    Acknowledge, Compact, DropCluster, Expire, ForgetClusters, RegisterSession, Sweep, command, op,
+};
 use quilt_proto::{Command, Compare, Entry, FeatureLevel, Key, Op, Put, RequestId, Txn};
 use quilt_state::{Input, Machine, MemoryStore, Payload, Position, invariant};
 
@@ -130,7 +132,16 @@ fn txn(numbers: &mut Numbers, session: u64, sequence: u64, at_ms: u64, revision:
     Txn { request_id: Some(RequestId { session, sequence }), expires_at_ms, ..Txn::new(compares, ops) }
 }
 
-/// Records a new golden log. Needed when a release adds a kind of command; existing logs are never changed.
+/// Makes `txn` depend on the value of the first put of `earlier`, if that has one. It then only changes that key.
+fn depend_on_value(txn: &mut Txn, earlier: &Txn) {
+    let Some(Op { kind: Some(op::Kind::Put(put)) }) = earlier.ops.first() else { return };
+
+    let value = [&put.value[..], b" "].concat().into();
+    txn.compares = vec![Compare::written_by(put)];
+    txn.ops = vec![Put { value, ..put.clone() }.into()];
+}
+
+/// Records a new golden log. Needed when a release adds a kind of command or compare; existing logs are never changed.
 #[test]
 #[ignore = "records a new golden log: run it by name, rename the file to the release, and commit it"]
 fn record_a_golden_log() {
@@ -172,7 +183,14 @@ fn record_a_golden_log() {
                 _ => {
                     sequences[at] += 1;
                     let revision = replay.machine.horizon().revision.get();
-                    let txn = command::Kind::Txn(txn(&mut numbers, session + 1, sequences[at], at_ms, revision));
+                    let mut txn = txn(&mut numbers, session + 1, sequences[at], at_ms, revision);
+                    if let Some(command::Kind::Txn(earlier)) = &last
+                        && numbers.below(3) == 0
+                    {
+                        depend_on_value(&mut txn, earlier);
+                    }
+
+                    let txn = command::Kind::Txn(txn);
                     last = Some(txn.clone());
                     txn
                 }
