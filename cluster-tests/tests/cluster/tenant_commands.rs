@@ -46,6 +46,10 @@ async fn a_workload_is_run_from_the_command_line() -> Result<()> {
     ensure!(cli.run("placement list --node node-1").await?.lines().count() == 1, "node-1 is not empty");
     let moved = cli.run("placement list --workload web --node node-2").await?;
     ensure!(moved.lines().filter(|row| row.starts_with("web/")).count() == 3, "{moved}");
+    for command in ["workload get web", "node get node-2"] {
+        let shown = cli.run(command).await?;
+        ensure!(shown.lines().filter(|row| row.starts_with("web/") && row.contains("node-2")).count() == 3, "{shown}");
+    }
     ensure!(cli.run("placement get web/1 -o jsonpath={.replica_index}").await? == "1");
 
     let copy = cluster.directory().join("copy.yaml");

@@ -186,6 +186,27 @@ async fn identify_owned_pods(admin: &Client) -> Result<Vec<Value>> {
     Ok(items(&pods).map(|pod| pod["metadata"]["uid"].clone()).collect())
 }
 
+/// Checks that this release's commands select the same placements through every replica. A replica of the earlier
+/// release may ignore the filters in their requests.
+async fn check_placement_commands(cluster: &Cluster) -> Result<()> {
+    for id in cluster.ids() {
+        let cli = Cli::of(cluster, id)?.with_key(&Path::new(&cluster.manifest().ca).with_file_name("api.key"));
+        for (command, expected) in [
+            ("workload get deployments", &["deployments/0"][..]),
+            ("placement get jobs/0", &["jobs/0"]),
+            ("placement list --workload before --node node-1", &["before/0"]),
+            ("node get node-1", &["before/0", "daemonsets/0", "deployments/0", "jobs/0", "statefulsets/0"]),
+        ] {
+            let printed = cli.run(&format!("{command} --no-discovery")).await?;
+            let rows = printed.lines().skip_while(|line| !line.starts_with("PLACEMENT")).skip(1);
+            let mut names: Vec<&str> = rows.filter_map(|row| row.split(' ').next()).collect();
+            names.sort_unstable();
+            ensure!(names == expected, "{command} through replica {id}: {printed}");
+        }
+    }
+    Ok(())
+}
+
 /// A rolling upgrade from an earlier release.
 ///
 /// As long as both releases run, they lead in turn after each upgraded replica, and objects are written through every
@@ -214,6 +235,7 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
         let Some(older) = mixed.older().first().copied() else { break };
 
         if step == 0 {
+            check_placement_commands(&mixed.cluster).await?;
             mixed.restart_as(id, Build::Previous).await.context("the way back")?;
             mixed.write(&format!("back-{id}")).await?;
             mixed.restart_as(id, Build::Current).await?;

@@ -7,7 +7,7 @@ use std::ops::Deref;
 use quilt_api_types::nodes::Node;
 use quilt_api_types::{Object, Verbatim, field};
 use quilt_host::output::{self, Table};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::find::Listed;
 use crate::follow::{Follower, interrupted};
@@ -30,11 +30,33 @@ pub(crate) trait Resource {
     /// Whether the item is among those that the user has asked for.
     fn accepts(&self, item: &Self::Item) -> bool;
 
-    /// Fetches from the cluster any further data that [`Resource::row`] and [`Resource::accepts`] need for the items of
-    /// the list.
-    async fn learn(&mut self, _cluster: &TenantCluster, _list: &[Verbatim<Self::Item>]) -> anyhow::Result<()> {
-        Ok(())
+    /// The route of the list in the cluster. Its query may leave out items that are not accepted.
+    fn route(&self) -> anyhow::Result<String> {
+        Ok(Self::Item::PLURAL.to_owned())
     }
+
+    /// Returns the accepted items of a response. It may fetch further data that [`Resource::row`] needs for them.
+    async fn read(&mut self, _cluster: &TenantCluster, response: Value) -> anyhow::Result<Vec<Verbatim<Self::Item>>> {
+        take_accepted(self, response)
+    }
+}
+
+pub(crate) fn take_accepted<R: Resource + ?Sized>(
+    resource: &R,
+    response: Value,
+) -> anyhow::Result<Vec<Verbatim<R::Item>>> {
+    let mut list: Vec<Verbatim<R::Item>> = items(response, R::Item::PLURAL)?;
+    list.retain(|item| resource.accepts(item));
+    Ok(list)
+}
+
+/// Fetches the items that the user has asked for.
+pub(crate) async fn fetch<R: Resource>(
+    cluster: &TenantCluster,
+    resource: &mut R,
+) -> anyhow::Result<Vec<Verbatim<R::Item>>> {
+    let response = cluster.get(&resource.route()?).await?;
+    resource.read(cluster, response).await
 }
 
 fn titles<R: Resource>(detail: Detail) -> Vec<&'static str> {
@@ -43,9 +65,7 @@ fn titles<R: Resource>(detail: Detail) -> Vec<&'static str> {
 }
 
 pub(crate) async fn list<R: Resource>(cluster: &TenantCluster, mut resource: R, output: &Output) -> anyhow::Result<()> {
-    let mut list = cluster.list().await?;
-    resource.learn(cluster, &list).await?;
-    list.retain(|item| resource.accepts(item));
+    let list = fetch(cluster, &mut resource).await?;
 
     let detail = output.detail().unwrap_or(Detail::Screen);
     output.show(&json!({ (R::Item::PLURAL): list }), |_| table(&resource, list.iter().map(Deref::deref), detail))
@@ -70,16 +90,14 @@ pub(crate) async fn watch<R: Resource>(cluster: &TenantCluster, resource: R, out
 }
 
 async fn follow<R: Resource>(cluster: &TenantCluster, mut resource: R, output: &Output) -> anyhow::Result<()> {
-    let mut follower = Follower::new(cluster, cluster.route(R::Item::PLURAL), R::WATCHED)?;
+    let mut follower = Follower::new(cluster, cluster.route(&resource.route()?), R::WATCHED)?;
     let detail = output.detail();
     let titles = titles::<R>(detail.unwrap_or(Detail::Screen));
     let mut table = Table::new(&[&["EVENT  "][..], &titles].concat());
     let mut before: Vec<Verbatim<R::Item>> = Vec::new();
 
     while !output::is_useless() {
-        let mut list = items(follower.next().await?, R::Item::PLURAL)?;
-        resource.learn(cluster, &list).await?;
-        list.retain(|item| resource.accepts(item));
+        let list = resource.read(cluster, follower.next().await?).await?;
 
         let now = now();
         match detail {

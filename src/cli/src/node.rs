@@ -129,13 +129,13 @@ impl Node {
         for NodeProblem { condition, message } in &response.node.problems {
             output::line(&output::printable(&format!("{condition}: {message}")));
         }
-        Placements::print_of(cluster, |placement| placement.node_id.as_ref() == Some(&node.id), detail).await
+        Placements::on_node(&node.id).print(cluster, detail).await
     }
 }
 
 /// Finds all nodes that the user names before any is changed, so that a wrong name changes nothing.
 async fn named(cluster: &TenantCluster, words: &[String]) -> anyhow::Result<Vec<Verbatim<nodes::Node>>> {
-    find::objects(&cluster.list().await?, "node", words)
+    find::objects(&cluster.list_candidates(words).await?, "node", words)
 }
 
 /// Sends an action to each node, and reports the result.

@@ -4,11 +4,13 @@
 use std::collections::HashMap;
 
 use clap::Subcommand;
-use quilt_api_types::Verbatim;
 use quilt_api_types::nodes::Node;
-use quilt_api_types::workloads::{self, Workload};
+use quilt_api_types::workloads::{self, Placements as PlacementList, Workload};
+use quilt_api_types::{Strings, Verbatim, field};
 use quilt_host::exit::{Failure, hinted};
 use quilt_host::output;
+use serde::Deserialize;
+use serde_json::Value;
 
 use crate::client::block_on;
 use crate::find::{self, Listed};
@@ -77,9 +79,8 @@ impl Placement {
                     listing::watch(&cluster, Placements::matching(&cluster, filter).await?, &self.output).await
                 }
                 PlacementVerb::Get { placement } => {
-                    let list = cluster.list().await?;
-                    let mut placements = Placements::default();
-                    placements.learn(&cluster, &list).await?;
+                    let mut placements = Placements::containing(&cluster, placement).await?;
+                    let list = listing::fetch(&cluster, &mut placements).await?;
                     let found = placements.find(&list, placement)?;
                     self.output.show(found, |found| {
                         let detail = self.output.detail().unwrap_or(Detail::Screen);
@@ -106,30 +107,42 @@ pub(crate) struct Placements {
 const MESSAGE_CHARS_MAX: usize = 60;
 
 impl Placements {
+    pub(crate) fn of_workload(id: &str) -> Self {
+        Self { workload: Some(id.to_owned()), ..Self::default() }
+    }
+
+    pub(crate) fn on_node(id: &str) -> Self {
+        Self { node: Some(id.to_owned()), ..Self::default() }
+    }
+
     async fn matching(cluster: &TenantCluster, filter: &Filter) -> anyhow::Result<Self> {
         let mut placements = Self::default();
         if let Some(word) = &filter.workload {
-            placements.workload = Some(find::object(&cluster.list::<Workload>().await?, "workload", word)?.id.clone());
+            let workloads = cluster.list_candidates::<Workload>(&[word]).await?;
+            placements.workload = Some(find::object(&workloads, "workload", word)?.id.clone());
         }
         if let Some(word) = &filter.node {
-            placements.node = Some(find::object(&cluster.list::<Node>().await?, "node", word)?.id.clone());
+            let nodes = cluster.list_candidates::<Node>(&[word]).await?;
+            placements.node = Some(find::object(&nodes, "node", word)?.id.clone());
         }
         Ok(placements)
     }
 
-    /// Prints an empty line and a table of the placements that `belongs` accepts, if there are any.
-    pub(crate) async fn print_of(
-        cluster: &TenantCluster,
-        belongs: impl Fn(&workloads::Placement) -> bool,
-        detail: Detail,
-    ) -> anyhow::Result<()> {
-        let mut list = cluster.list::<workloads::Placement>().await?;
-        list.retain(|placement| belongs(placement));
+    /// Returns the placements among which to look for `word`: those of one workload if `word` names one, and else all.
+    async fn containing(cluster: &TenantCluster, word: &str) -> anyhow::Result<Self> {
+        let Some((name, _)) = word.rsplit_once('/') else { return Ok(Self::default()) };
+
+        let mut workloads = cluster.list_candidates::<Workload>(&[name]).await?;
+        workloads.retain(|workload| workload.name == name);
+        Ok(if let [only] = workloads.as_slice() { Self::of_workload(&only.id) } else { Self::default() })
+    }
+
+    /// Prints an empty line and a table of the placements, if there are any.
+    pub(crate) async fn print(mut self, cluster: &TenantCluster, detail: Detail) -> anyhow::Result<()> {
+        let list = listing::fetch(cluster, &mut self).await?;
         if !list.is_empty() {
-            let mut placements = Self::default();
-            placements.learn(cluster, &list).await?;
             output::line("");
-            listing::table(&placements, list.iter().map(|placement| &**placement), detail);
+            listing::table(&self, list.iter().map(|placement| &**placement), detail);
         }
         Ok(())
     }
@@ -214,9 +227,22 @@ impl Resource for Placements {
             && (self.node.is_none() || placement.node_id == self.node)
     }
 
-    async fn learn(&mut self, cluster: &TenantCluster, list: &[Verbatim<Self::Item>]) -> anyhow::Result<()> {
+    fn route(&self) -> anyhow::Result<String> {
+        // A filter that is `None` is left out.
+        let query = serde_urlencoded::to_string([("workload_id", &self.workload), ("node_id", &self.node)])?;
+        let plural = workloads::Placement::PLURAL;
+        Ok(if query.is_empty() { plural.to_owned() } else { format!("{plural}?{query}") })
+    }
+
+    /// A replica of quiltd 0.5.0 ignores the filters and sends no names, so this does not rely on either.
+    async fn read(&mut self, cluster: &TenantCluster, response: Value) -> anyhow::Result<Vec<Verbatim<Self::Item>>> {
+        let names = Option::<Strings>::deserialize(&response[field!(PlacementList.names)])?;
+        self.names.extend(names.unwrap_or_default());
+
+        let list = listing::take_accepted(self, response)?;
         self.learn_names::<Workload>(cluster, list.iter().map(|placement| &placement.workload_id)).await?;
-        self.learn_names::<Node>(cluster, list.iter().filter_map(|placement| placement.node_id.as_ref())).await
+        self.learn_names::<Node>(cluster, list.iter().filter_map(|placement| placement.node_id.as_ref())).await?;
+        Ok(list)
     }
 }
 
@@ -272,6 +298,14 @@ mod tests {
         assert_eq!(find("3"), Ok("3".to_owned()));
         assert!(find("web/0").expect_err("ambiguous").contains("use the ID of one: 1, 3"));
         assert!(find("web").expect_err("missing").contains("WORKLOAD/NUMBER"));
+    }
+
+    #[test]
+    fn the_replica_is_asked_to_filter() {
+        let route = |placements: Placements| placements.route().expect("a route");
+        assert_eq!(route(Placements::default()), "placements");
+        assert_eq!(route(Placements::of_workload("w&")), "placements?workload_id=w%26");
+        assert_eq!(route(Placements::on_node("n")), "placements?node_id=n");
     }
 
     #[test]

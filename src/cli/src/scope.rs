@@ -133,6 +133,17 @@ impl TenantCluster {
         items(self.get(T::PLURAL).await?, T::PLURAL)
     }
 
+    /// Lists the nodes or workloads that have one of `words` as their ID or name, and perhaps others: the route filters by
+    /// only one word, and a replica of quiltd 0.5.0 by none.
+    pub(crate) async fn list_candidates<T: Listed>(
+        &self,
+        words: &[impl AsRef<str>],
+    ) -> anyhow::Result<Vec<Verbatim<T>>> {
+        let [word] = words else { return self.list().await };
+        let query = serde_urlencoded::to_string([("match", word.as_ref())])?;
+        items(self.get(&format!("{}?{query}", T::PLURAL)).await?, T::PLURAL)
+    }
+
     /// Sends a request without a body, whose response only matters if it is an error.
     pub(crate) async fn execute(&self, method: &Method, route: &str) -> anyhow::Result<()> {
         self.session.request(method, &self.route(route), &()).await.map(|IgnoredAny| ())

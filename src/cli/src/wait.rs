@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use quilt_api_types::Verbatim;
 use quilt_api_types::nodes::Node;
-use quilt_api_types::workloads::{Placement, PlacementState, Workload, WorkloadStatus};
+use quilt_api_types::workloads::{PlacementState, Workload, WorkloadStatus};
 use quilt_host::exit::{Failure, hinted};
 use quilt_host::output;
 use quilt_values::{field, phase, well_known};
 use serde_json::Value;
 
 use crate::follow::Follower;
-use crate::listing::Resource;
+use crate::listing;
 use crate::placement::Placements;
 use crate::scope::{TenantCluster, items};
 
@@ -127,12 +127,12 @@ async fn describe_first(
     workload: &str,
     is_wanted: fn(PlacementState) -> bool,
 ) -> anyhow::Result<String> {
-    let list = cluster.list::<Placement>().await?;
-    let is_one = |placement: &&Verbatim<Placement>| placement.workload_id == workload && is_wanted(placement.state);
-    let Some(placement) = list.iter().find(is_one) else { return Ok("its replicas change all the time".into()) };
+    let mut placements = Placements::of_workload(workload);
+    let list = listing::fetch(cluster, &mut placements).await?;
+    let Some(placement) = list.iter().find(|placement| is_wanted(placement.state)) else {
+        return Ok("its replicas change all the time".into());
+    };
 
-    let mut placements = Placements::default();
-    placements.learn(cluster, std::slice::from_ref(placement)).await?;
     let node = placement.node_id.as_ref().map(|id| format!(" on node '{}'", placements.known(id))).unwrap_or_default();
     let message = placement.message.as_ref().filter(|message| !message.is_empty());
     let message = message.map(|message| format!(": {message}")).unwrap_or_default();

@@ -171,6 +171,9 @@ impl PlacementState {
 #[serde(default)]
 pub struct Placements {
     pub placements: Vec<Placement>,
+    /// The names of their workloads and nodes, by id. Only a list with a filter has them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub names: Option<Strings>,
 }
 
 /// One replica of a workload. For a Kubernetes object it is a Pod, and a new Pod is a new placement. Other placements

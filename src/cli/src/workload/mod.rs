@@ -161,13 +161,13 @@ impl Workload {
         let workload = named(cluster, &[word.to_owned()]).await?.remove(0);
         let Some(detail) = self.output.detail() else { return self.output.show(&workload, |_| {}) };
         listing::table(&Workloads::default(), [&*workload], detail);
-        Placements::print_of(cluster, |placement| placement.workload_id == workload.id, detail).await
+        Placements::of_workload(&workload.id).print(cluster, detail).await
     }
 }
 
 /// Finds all workloads that the user names before any is changed, so that a wrong name changes nothing.
 async fn named(cluster: &TenantCluster, words: &[String]) -> anyhow::Result<Vec<Verbatim<workloads::Workload>>> {
-    find::objects(&cluster.list().await?, "workload", words)
+    find::objects(&cluster.list_candidates(words).await?, "workload", words)
 }
 
 fn quoted_name(workload: &workloads::Workload) -> String {

@@ -4,6 +4,7 @@
 //! Objects are stored in the same canonical form as by the Kubernetes API, so the stored bytes do not depend on which
 //! API wrote them.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -108,6 +109,17 @@ impl ResourceKind {
         list(view, self.prefix(cluster), filter)
     }
 
+    /// Returns the objects of this kind that have one of `keys`.
+    pub fn get_all(&self, view: &View, cluster: &str, keys: &BTreeSet<Key>) -> Result<Vec<StoredObject>, ReadError> {
+        let Some(prefix) = self.prefix(cluster) else { return Ok(Vec::new()) };
+
+        let mut found = Vec::new();
+        for key in keys.iter().filter(|key| prefix.contains(key)) {
+            found.extend(view.get(key)?.map(|record| (key.clone(), record)));
+        }
+        parse_all(found)
+    }
+
     /// Calls `each` for every object, one at a time.
     pub fn each(&self, view: &View, cluster: &str, mut each: impl FnMut(StoredObject)) -> Result<(), ReadError> {
         let Some(prefix) = self.prefix(cluster) else { return Ok(()) };
@@ -154,7 +166,11 @@ pub(crate) fn list(
         }
         Ok(ControlFlow::Continue(()))
     })?;
+    parse_all(found)
+}
 
+/// Parses records, unless their objects would take too much memory together.
+fn parse_all(found: Vec<(Key, Record)>) -> Result<Vec<StoredObject>, ReadError> {
     if !document::fit_when_parsed(found.iter().map(|(_, record)| &record.value[..])) {
         return Err(ReadError::Overloaded { limit: document::TOO_MANY_VALUES });
     }
@@ -213,7 +229,7 @@ pub fn read_oldest_first(view: &View, prefix: &KeyPrefix) -> Result<Vec<(Key, Re
 
 /// Returns the error for a record that cannot be parsed as an object. Readers return this error instead of skipping the
 /// record.
-pub(crate) fn corrupt(key: &Key, error: &serde_json::Error) -> ReadError {
+pub fn corrupt(key: &Key, error: &serde_json::Error) -> ReadError {
     ReadError::Storage(format!("{key:?} is not a stored object: {error}"))
 }
 

@@ -65,7 +65,7 @@ pub(crate) struct AgentState {
     pub(crate) unchanged: UnchangedHeartbeats,
     known_lists: Arc<KnownLists>,
     /// The Pods that are bound to each node.
-    bound: Arc<Indexes<PodsByNode>>,
+    pub(crate) bound: Arc<Indexes<PodsByNode>>,
     peers: Indexes<Peers>,
     network: Arc<Indexes<Network>>,
     listings: Listings,

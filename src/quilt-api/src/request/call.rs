@@ -23,7 +23,7 @@ use quilt_kube_api::access::authn::{AdminKey, Authenticated, Bound, PresentedKey
 use quilt_kube_api::access::identity::Identity;
 use quilt_kube_api::access::{self, Authorized};
 use quilt_kube_api::http::problem::{Code, Problem, Refusal};
-use quilt_kube_api::http::query::DryRun;
+use quilt_kube_api::http::query::{DryRun, Query};
 use quilt_kube_api::store::commit::{WriteOutcome, WritePlan};
 use quilt_kube_api::store::directory::{self, Entry};
 use quilt_kube_api::store::index::{Index, Indexes};
@@ -301,12 +301,39 @@ impl Call<'_> {
         cluster: &str,
         node: &str,
     ) -> Result<(), Problem> {
+        self.build_index_after(indexes, cluster, |view| self.agent(view, cluster, node).map(drop)).await
+    }
+
+    /// Works like [`Self::build_index`], for a request of the cluster's tenant.
+    pub(crate) async fn build_tenant_index<I: Index + Send + 'static>(
+        &self,
+        indexes: &Arc<Indexes<I>>,
+        cluster: &str,
+    ) -> Result<(), Problem> {
+        self.build_index_after(indexes, cluster, |view| self.tenant_cluster(view, cluster).map(drop)).await
+    }
+
+    async fn build_index_after<I: Index + Send + 'static>(
+        &self,
+        indexes: &Arc<Indexes<I>>,
+        cluster: &str,
+        authenticate: impl Fn(&View) -> Result<(), Problem>,
+    ) -> Result<(), Problem> {
         if !indexes.is_built(cluster) {
-            self.check(|view| self.agent(view, cluster, node).map(drop)).await?;
+            self.check(authenticate).await?;
             let view = self.replica().read(Consistency::Stale, self.remaining()).await?;
             indexes.build(self.api.store.parsers.place(Some(cluster), usize::MAX), &view, cluster).await;
         }
         Ok(())
+    }
+
+    /// Parses the query of a request for a tenant's cluster. A wrong credential is reported before a wrong query.
+    pub(crate) async fn parse_query(&self, cluster: &str, query: &str) -> Result<Query, Problem> {
+        let parsed = Query::parse(Some(query));
+        if parsed.is_err() {
+            self.check(|view| self.tenant_cluster(view, cluster)).await?;
+        }
+        parsed
     }
 }
 

@@ -12,6 +12,7 @@
 //! - `reconcile`: has the leader run the controllers for a cluster.
 //! - `capabilities`: lists the features of this server.
 //! - `projection`: finds the workloads and placements among the Kubernetes objects.
+//! - `workload_index`: finds the objects of one workload, so that a projection needs no others.
 //! - `view`: renders one Kubernetes object as a Quilt resource.
 //! - `naming`: derives valid Kubernetes names from Quilt names.
 
@@ -24,5 +25,6 @@ pub(crate) mod projection;
 pub(crate) mod rebalance;
 pub(crate) mod reconcile;
 pub(crate) mod view;
+pub(crate) mod workload_index;
 pub(crate) mod workload_spec;
 pub(crate) mod workloads;

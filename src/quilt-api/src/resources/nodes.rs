@@ -7,10 +7,12 @@ use quilt_kube_api::access::Authorized;
 use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::leader::{last_heartbeats, stored_heartbeat};
-use quilt_kube_api::store::{NODES, StoredObject};
+use quilt_kube_api::store::{NODES, StoredObject, contains};
 use quilt_kube_api::write::admission::Part;
 use quilt_kube_api::write::delete::DeleteOptions;
+use quilt_proto::Record;
 use quilt_raft::View;
+use quilt_values::well_known;
 use serde_json::Value;
 
 use super::node_report;
@@ -63,16 +65,22 @@ async fn with_heartbeats(call: &Call<'_>, cluster: &str, nodes: Vec<RenderedNode
     shown.collect()
 }
 
-pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Problem> {
+pub(crate) async fn list(call: &Call<'_>, cluster: &str, query: &str) -> Result<Reply, Problem> {
+    let query = call.parse_query(cluster, query).await?;
     let mut nodes = call
         .read(|view| {
             let (_, entry) = call.tenant_cluster(view, cluster)?;
             let mut nodes = Vec::new();
-            NODES.each(view, &entry.cluster.id, |node| {
+            let add = |node: StoredObject| {
                 if is_live(&node) {
                     nodes.push((node.created_at(), node.uid().to_owned(), RenderedNode::new(cluster, &node)));
                 }
-            })?;
+            };
+
+            match query.all("match").next() {
+                Some(word) => list_matching(view, &entry.cluster.id, word)?.into_iter().for_each(add),
+                None => NODES.each(view, &entry.cluster.id, add)?,
+            }
             Ok(nodes)
         })
         .await?;
@@ -80,6 +88,17 @@ pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Proble
     nodes.sort_by(|one, two| (one.0, &one.1).cmp(&(two.0, &two.1)));
     let nodes = nodes.into_iter().map(|(_, _, shown)| shown).collect();
     Ok(Reply::ok(&Nodes { nodes: with_heartbeats(call, cluster, nodes).await }))
+}
+
+/// Returns the nodes whose id or name is `word`. It parses only the Nodes that have this text.
+fn list_matching(view: &View, cluster: &str, word: &str) -> Result<Vec<StoredObject>, Problem> {
+    let text = Value::from(word).to_string();
+    let fields = ["uid", "name", well_known::NAME].map(|field| format!("\"{field}\":{text}"));
+    let has_text = |record: &Record| fields.iter().any(|field| contains(&record.value, field.as_bytes()));
+
+    let mut nodes = NODES.list(view, cluster, has_text)?;
+    nodes.retain(|node| node.uid() == word || view_of::exact_name(node) == word);
+    Ok(nodes)
 }
 
 pub(crate) async fn get(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {

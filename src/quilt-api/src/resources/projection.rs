@@ -6,22 +6,26 @@
 //! cluster together need gigabytes as JSON values.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 
-use quilt_api_types::workloads::{Placement, PlacementState, Placements, Workload};
+use quilt_api_types::Strings;
+use quilt_api_types::workloads::{Placement, PlacementState, Workload};
 use quilt_kube_api::store::{
     DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, Owner, PODS, REPLICA_SETS, ResourceKind, STATEFUL_SETS, StoredObject,
-    WORKLOADS,
+    WORKLOADS, parse, visit,
 };
 use quilt_objects::kinds::Kind;
+use quilt_proto::Key;
 use quilt_raft::{ReadError, View};
 use quilt_values::{field, well_known};
 use serde_json::Value;
 
+use super::view::node::exact_name;
 use super::view::placement;
 use super::view::workload::Source;
 
 /// Kubernetes kinds that are shown as workloads; ReplicaSets only if no Deployment owns them.
-const OWNERS: [ResourceKind; 5] = [DEPLOYMENTS, STATEFUL_SETS, REPLICA_SETS, DAEMON_SETS, JOBS];
+pub(super) const OWNERS: [ResourceKind; 5] = [DEPLOYMENTS, STATEFUL_SETS, REPLICA_SETS, DAEMON_SETS, JOBS];
 
 /// Whether objects of this kind are shown as workloads.
 pub(crate) fn is_shown(kind: &Kind) -> bool {
@@ -57,6 +61,43 @@ pub(crate) fn slots(workload: &StoredObject) -> impl Iterator<Item = Slot<'_>> {
         .filter(move |slot| slot.index < wanted)
 }
 
+/// The objects from which a projection is computed.
+#[derive(Clone, Copy)]
+enum Objects<'a> {
+    All,
+    Only(&'a BTreeSet<Key>),
+}
+
+impl Objects<'_> {
+    /// Calls `each` for these objects of one kind, one at a time and in the order of their keys.
+    fn each(
+        self,
+        kind: ResourceKind,
+        view: &View,
+        cluster: &str,
+        mut each: impl FnMut(StoredObject) -> Result<(), ReadError>,
+    ) -> Result<(), ReadError> {
+        let Some(prefix) = kind.prefix(cluster) else { return Ok(()) };
+        let Self::Only(keys) = self else {
+            return visit(view, &prefix, |key, record| each(parse(key, record)?).map(ControlFlow::Continue));
+        };
+
+        for key in keys.iter().filter(|key| prefix.contains(key)) {
+            if let Some(record) = view.get(key)? {
+                each(parse(key, &record)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A node, as placements show it.
+#[derive(Debug)]
+struct NodeFacts {
+    id: String,
+    name: String,
+}
+
 /// Workloads and placements of one cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Projection {
@@ -64,17 +105,23 @@ pub(crate) struct Projection {
     sources: Vec<Source>,
     /// The placements of each workload, by its uid.
     placements: BTreeMap<String, Vec<Placement>>,
+    /// The nodes that Pods name, by the name of the Node object. `None` if the node was removed.
+    nodes: BTreeMap<String, Option<NodeFacts>>,
 }
 
 impl Projection {
     pub(crate) fn read(view: &View, cluster: &str) -> Result<Self, ReadError> {
-        let mut node_ids = BTreeMap::new();
-        NODES.each(view, cluster, |node| {
-            node_ids.insert(node.name().to_owned(), node.uid().to_owned());
-        })?;
+        Self::compute(view, cluster, Objects::All)
+    }
 
+    /// Computes the projection as if the cluster had only these Pods and owners of Pods.
+    pub(super) fn read_only(view: &View, cluster: &str, keys: &BTreeSet<Key>) -> Result<Self, ReadError> {
+        Self::compute(view, cluster, Objects::Only(keys))
+    }
+
+    fn compute(view: &View, cluster: &str, objects: Objects<'_>) -> Result<Self, ReadError> {
         let mut projection = Self::default();
-        let owners = Owners::read(view, cluster)?;
+        let owners = Owners::read(view, cluster, objects)?;
 
         // The Pods of Workload objects, by namespace and name.
         let mut in_slots: BTreeMap<(String, String), PodFacts> = BTreeMap::new();
@@ -82,12 +129,13 @@ impl Projection {
         let mut pods_by_owner: BTreeMap<String, Vec<PodFacts>> = BTreeMap::new();
         // The owners of kinds that are not in `OWNERS`, by uid.
         let mut foreign: BTreeMap<String, Source> = BTreeMap::new();
-        PODS.each(view, cluster, |pod| {
+        objects.each(PODS, view, cluster, |pod| {
             if pod.is_terminating() {
-                return;
+                return Ok(());
             }
 
-            let facts = PodFacts::new(&pod, &node_ids);
+            let node = projection.find_node(view, cluster, pod.text(&["spec", "nodeName"]))?;
+            let facts = PodFacts::new(&pod, node);
             match owners.find_owner(&pod) {
                 PodOwner::Workload => {
                     in_slots.insert((pod.namespace().to_owned(), pod.name().to_owned()), facts);
@@ -105,11 +153,12 @@ impl Projection {
                     pods_by_owner.entry(uid).or_default().push(facts);
                 }
             }
+            Ok(())
         })?;
 
-        WORKLOADS.each(view, cluster, |mut workload| {
+        objects.each(WORKLOADS, view, cluster, |mut workload| {
             if workload.is_terminating() {
-                return;
+                return Ok(());
             }
             let placements = slots(&workload).map(|slot| {
                 let pod = in_slots.remove(&(workload.namespace().to_owned(), slot.pod_name.to_owned()));
@@ -119,6 +168,7 @@ impl Projection {
 
             field::remove(&mut workload.value, &["status", "slots"]);
             projection.sources.push(Source::Own(workload));
+            Ok(())
         })?;
 
         projection.sources.extend(owners.into_sources());
@@ -142,16 +192,41 @@ impl Projection {
         Ok(projection)
     }
 
+    /// Returns the node whose Node object has this name. Each Node is read once.
+    fn find_node(&mut self, view: &View, cluster: &str, name: &str) -> Result<Option<&NodeFacts>, ReadError> {
+        if name.is_empty() {
+            return Ok(None);
+        }
+
+        if !self.nodes.contains_key(name) {
+            let node = NODES.get(view, cluster, "", name)?;
+            let facts = node.map(|node| NodeFacts { id: node.uid().into(), name: exact_name(&node).into() });
+            self.nodes.insert(name.to_owned(), facts);
+        }
+        Ok(self.nodes.get(name).and_then(Option::as_ref))
+    }
+
+    /// Removes the workloads that have neither the id nor the name `word`, and with them their placements.
+    pub(super) fn retain_matching(&mut self, word: &str) {
+        self.sources.retain(|source| source.id() == word || source.name() == word);
+    }
+
+    /// Returns the names of the workloads and of the nodes of their Pods, by id.
+    pub(super) fn list_names(&self) -> Strings {
+        let workloads = self.sources.iter().map(|source| (source.id().to_owned(), source.name().to_owned()));
+        let nodes = self.nodes.values().flatten().map(|node| (node.id.clone(), node.name.clone()));
+        workloads.chain(nodes).collect()
+    }
+
     /// Renders every workload, newest first.
     pub(crate) fn workloads(&self, cluster: &str) -> Vec<Workload> {
         self.sources.iter().map(|source| self.render(source, cluster)).collect()
     }
 
     /// Returns every placement, ordered by the creation of its workload and then by index.
-    pub(crate) fn into_placements(mut self) -> Placements {
+    pub(crate) fn into_placements(mut self) -> Vec<Placement> {
         self.sources.sort_by(|one, two| one.created_at().cmp(&two.created_at()).then_with(|| one.id().cmp(two.id())));
-        let placements = self.sources.iter().filter_map(|source| self.placements.remove(source.id())).flatten();
-        Placements { placements: placements.collect() }
+        self.sources.iter().filter_map(|source| self.placements.remove(source.id())).flatten().collect()
     }
 
     pub(crate) fn workload(&self, cluster: &str, id: &str) -> Option<Workload> {
@@ -210,24 +285,16 @@ struct PodFacts {
 }
 
 impl PodFacts {
-    fn new(pod: &StoredObject, node_ids: &BTreeMap<String, String>) -> Self {
-        let ordinal = || {
-            if pod.controller()?.kind != "StatefulSet" {
-                return None;
-            }
-            pod.name().rsplit('-').next()?.parse::<u64>().ok()
-        };
-        let index = pod.annotation(well_known::REPLICA_INDEX).and_then(|text| text.parse::<u64>().ok());
-        let node = pod.text(&["spec", "nodeName"]);
-        let place = node_ids.get(node).map(|id| (id.clone(), placement::derive_state(&pod.value)));
-        let removed = !node.is_empty() && place.is_none();
+    fn new(pod: &StoredObject, node: Option<&NodeFacts>) -> Self {
+        let place = node.map(|node| (node.id.clone(), placement::derive_state(&pod.value)));
+        let removed = !pod.text(&["spec", "nodeName"]).is_empty() && place.is_none();
 
         Self {
             uid: pod.uid().to_owned(),
             name: pod.name().to_owned(),
             created_at: pod.created_at(),
             updated_at: placement::updated_at(pod),
-            index: index.or_else(ordinal),
+            index: read_replica_index(pod),
             container_id: if place.is_some() { placement::container_id(&pod.value).map(str::to_owned) } else { None },
             pod_ip: Some(pod.text(&["status", "podIP"]))
                 .filter(|ip| place.is_some() && !ip.is_empty())
@@ -250,6 +317,17 @@ impl PodFacts {
             placement.state = state;
         }
     }
+}
+
+/// Returns the index of a Pod among the Pods of its owner, if it has one.
+pub(super) fn read_replica_index(pod: &StoredObject) -> Option<u64> {
+    if let Some(index) = pod.annotation(well_known::REPLICA_INDEX).and_then(|text| text.parse().ok()) {
+        return Some(index);
+    }
+    if pod.controller()?.kind != "StatefulSet" {
+        return None;
+    }
+    pod.name().rsplit('-').next()?.parse().ok()
 }
 
 /// Builds the placement of a Workload's slot, with the Pod that fills it.
@@ -331,10 +409,15 @@ pub(crate) struct Owners {
 }
 
 impl Owners {
-    pub(crate) fn read(view: &View, cluster: &str) -> Result<Self, ReadError> {
+    fn read(view: &View, cluster: &str, wanted: Objects<'_>) -> Result<Self, ReadError> {
         let mut objects = BTreeMap::new();
         for resource in OWNERS {
-            for object in resource.list(view, cluster, |_| true)? {
+            // Unlike `each`, a list refuses objects that would take too much memory together.
+            let found = match wanted {
+                Objects::All => resource.list(view, cluster, |_| true)?,
+                Objects::Only(keys) => resource.get_all(view, cluster, keys)?,
+            };
+            for object in found {
                 objects.insert(object.uid().to_owned(), (resource, object));
             }
         }
@@ -344,7 +427,7 @@ impl Owners {
     /// Returns the workload that a Pod belongs to. If a Deployment owns the Pod's ReplicaSet, that is the Deployment.
     pub(crate) fn find_owner<'a>(&self, pod: &'a StoredObject) -> PodOwner<'a> {
         let Some(owner) = pod.controller() else { return PodOwner::Bare };
-        if owner.kind == WORKLOADS.kind && owner.api_version == WORKLOADS.api_version {
+        if names_kind(&owner, WORKLOADS) {
             return PodOwner::Workload;
         }
 
@@ -378,6 +461,10 @@ impl Owners {
 }
 
 /// Whether `owner` is of a kind that is shown as a workload.
-fn is_owner(owner: &Owner<'_>) -> bool {
-    OWNERS.iter().any(|resource| resource.kind == owner.kind && resource.api_version == owner.api_version)
+pub(super) fn is_owner(owner: &Owner<'_>) -> bool {
+    OWNERS.into_iter().any(|kind| names_kind(owner, kind))
+}
+
+pub(super) fn names_kind(owner: &Owner<'_>, kind: ResourceKind) -> bool {
+    kind.kind == owner.kind && kind.api_version == owner.api_version
 }

@@ -3,11 +3,13 @@
 //! Deployment.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quilt_api_types::workloads::{Workload, Workloads};
 use quilt_kube_api::access::authn::secret::fresh_id;
 use quilt_kube_api::http::problem::{Code, Problem};
+use quilt_kube_api::store::index::Indexes;
 use quilt_kube_api::store::{self, PODS, StoredObject, WORKLOADS, kind_of};
 use quilt_kube_api::write::admission::Part;
 use quilt_kube_api::write::delete::DeleteOptions;
@@ -21,6 +23,7 @@ use tokio::time::Instant;
 use super::naming::{is_object_name, slug};
 use super::projection::{Projection, own_workload, slots};
 use super::view::workload::Source;
+use super::workload_index::{WorkloadIndex, project_matching};
 use super::workload_spec::WorkloadSpec;
 use crate::request::call::Call;
 use crate::request::objects::ObjectTarget;
@@ -41,22 +44,48 @@ thread_local! {
     pub(crate) static WAITS_UNTIL_DEADLINE: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Problem> {
+pub(crate) async fn list(
+    index: &Arc<Indexes<WorkloadIndex>>,
+    call: &Call<'_>,
+    cluster: &str,
+    query: &str,
+) -> Result<Reply, Problem> {
+    let query = call.parse_query(cluster, query).await?;
+    let word = query.all("match").next();
+    if word.is_some() {
+        call.build_tenant_index(index, cluster).await?;
+    }
+
     call.read(|view| {
         let (_, entry) = call.tenant_cluster(view, cluster)?;
-        let workloads = Projection::read(view, &entry.cluster.id)?.workloads(cluster);
-        Ok(Reply::ok(&Workloads { workloads }))
+        let projection = match word {
+            Some(word) => project_matching(index, view, &entry.cluster.id, word)?,
+            None => Projection::read(view, &entry.cluster.id)?,
+        };
+        Ok(Reply::ok(&Workloads { workloads: projection.workloads(cluster) }))
     })
     .await
 }
 
-pub(crate) async fn get(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
+pub(crate) async fn get(
+    index: &Arc<Indexes<WorkloadIndex>>,
+    call: &Call<'_>,
+    cluster: &str,
+    id: &str,
+) -> Result<Reply, Problem> {
+    let own = call.read(|view| {
+        let (_, entry) = call.tenant_cluster(view, cluster)?;
+        let workload = find_own(call, view, &entry.cluster.id, id)?;
+        Ok(workload.map(|workload| own_workload(view, cluster, workload)).transpose()?)
+    });
+    if let Some(workload) = own.await? {
+        return Ok(Reply::ok(&workload));
+    }
+
+    call.build_tenant_index(index, cluster).await?;
     call.read(|view| {
         let (_, entry) = call.tenant_cluster(view, cluster)?;
-        let shown = match find_own(call, view, &entry.cluster.id, id)? {
-            Some(workload) => Some(own_workload(view, cluster, workload)?),
-            None => Projection::read(view, &entry.cluster.id)?.workload(cluster, id),
-        };
+        let shown = project_matching(index, view, &entry.cluster.id, id)?.workload(cluster, id);
         shown.as_ref().map(Reply::ok).ok_or_else(|| refuse::not_found("workload"))
     })
     .await

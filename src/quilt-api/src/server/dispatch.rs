@@ -29,11 +29,13 @@ impl Quilt {
             Route::Cluster { cluster } => clusters::get(call, cluster).await,
             Route::Capabilities { cluster } => capabilities::get(call, &self.api.options.version, cluster).await,
             Route::JoinTokens { cluster } => join_tokens::list(call, cluster).await,
-            Route::Nodes { cluster } => nodes::list(call, cluster).await,
+            Route::Nodes { cluster } => nodes::list(call, cluster, query).await,
             Route::Node { cluster, node } => nodes::get(call, cluster, node).await,
-            Route::Workloads { cluster } => workloads::list(call, cluster).await,
-            Route::Workload { cluster, workload } => workloads::get(call, cluster, workload).await,
-            Route::Placements { cluster } => placements::list(call, cluster).await,
+            Route::Workloads { cluster } => workloads::list(&self.workloads, call, cluster, query).await,
+            Route::Workload { cluster, workload } => workloads::get(&self.workloads, call, cluster, workload).await,
+            Route::Placements { cluster } => {
+                placements::list(&self.workloads, &self.agents.bound, call, cluster, query).await
+            }
             Route::VolumeBackups { cluster, is_admin } => {
                 volume_backups::listing::list(&self.backups, call, cluster, is_admin, query).await
             }

@@ -28,6 +28,7 @@ use quilt_kube_api::access::authn::token::CA_HEADER;
 use quilt_kube_api::access::limits::{Permit, Standing};
 use quilt_kube_api::http::headers::{REQUEST_ID, mark_unique, request_id};
 use quilt_kube_api::http::problem::{Abandon, Problem};
+use quilt_kube_api::store::index::Indexes;
 use quilt_kube_api::write::Attempts;
 use quilt_kube_api::write::admission::reviews::{InProgress, Sent};
 use quilt_kube_api::{Api, Mount};
@@ -41,6 +42,7 @@ use crate::openapi::route::{AgentVerb, Route};
 use crate::request::call::Call;
 use crate::request::idempotency;
 use crate::request::query::query_value;
+use crate::resources::workload_index::WorkloadIndex;
 use crate::response::refuse::{self, clip};
 use crate::response::reply::Reply;
 use crate::tenancy::deletion::sweep::serve_drops;
@@ -53,6 +55,7 @@ const STALE: HeaderName = HeaderName::from_static("x-quilt-stale");
 pub struct Quilt {
     pub(crate) api: Arc<Api>,
     pub(crate) agents: AgentState,
+    workloads: Arc<Indexes<WorkloadIndex>>,
     pub(crate) backups: BackupState,
 }
 
@@ -87,7 +90,7 @@ impl Quilt {
     pub fn new(api: Arc<Api>) -> Self {
         serve_drops(&api.replica);
         let backups = BackupState::new(&api.replica);
-        Self { api, agents: AgentState::default(), backups }
+        Self { api, agents: AgentState::default(), workloads: Arc::default(), backups }
     }
 
     /// Like [`Self::new`], with the object storage that holds backups of volumes.

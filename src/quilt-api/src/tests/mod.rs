@@ -9,6 +9,7 @@ mod audit;
 mod bad_input;
 mod budgets;
 mod contract;
+mod filters;
 mod flow;
 mod idempotency;
 mod join_tokens;

@@ -4,6 +4,7 @@ use quilt_api_types::nodes::{NodeDetails, Nodes};
 use quilt_kube_api::access::authn::Role;
 
 use super::Group;
+use super::workloads::MATCH;
 use crate::openapi::operation::{Path, action, delete, get};
 use crate::openapi::route::Route;
 
@@ -14,7 +15,7 @@ pub(super) static GROUP: Group = Group {
         Path {
             template: "/api/clusters/{cluster}/nodes",
             route: |[cluster, ..]| Route::Nodes { cluster },
-            operations: &[get::<Nodes>("listNodes", "List the nodes, oldest first")],
+            operations: &[get::<Nodes>("listNodes", "List the nodes, oldest first").query(&[MATCH])],
         },
         Path {
             template: "/api/clusters/{cluster}/nodes/{node}",

@@ -5,7 +5,7 @@ use quilt_api_types::workloads::{Moves, NewWorkload, Placements, Workload, Workl
 use quilt_kube_api::http::problem::Code;
 
 use super::Group;
-use crate::openapi::operation::{Path, action, delete, get, post, put};
+use crate::openapi::operation::{Parameter, Path, action, delete, get, post, put};
 use crate::openapi::route::Route;
 
 pub(super) static GROUP: Group = Group {
@@ -16,7 +16,8 @@ pub(super) static GROUP: Group = Group {
             template: "/api/clusters/{cluster}/workloads",
             route: |[cluster, ..]| Route::Workloads { cluster },
             operations: &[
-                get::<Workloads>("listWorkloads", "List the workloads, newest first, with those of Kubernetes objects"),
+                get::<Workloads>("listWorkloads", "List the workloads, newest first, with those of Kubernetes objects")
+                    .query(&[MATCH]),
                 post::<NewWorkload>("createWorkload", "Create a workload; answers when it is placed, or after 2 s")
                     .answers::<Workload>(201),
             ],
@@ -43,7 +44,20 @@ pub(super) static GROUP: Group = Group {
         Path {
             template: "/api/clusters/{cluster}/placements",
             route: |[cluster, ..]| Route::Placements { cluster },
-            operations: &[get::<Placements>("listPlacements", "List the placements of all workloads")],
+            operations: &[get::<Placements>(
+                "listPlacements",
+                "List the placements of all workloads, or those that match the filters",
+            )
+            .query(&[WORKLOAD_ID, NODE_ID])],
         },
     ],
 };
+
+pub(super) const MATCH: Parameter =
+    Parameter::text("match", "Only those with exactly this id or this name. Replicas of quiltd 0.5.0 ignore it.");
+
+const WORKLOAD_ID: Parameter =
+    Parameter::text("workload_id", "Only the placements of this workload. Replicas of quiltd 0.5.0 ignore it.");
+
+const NODE_ID: Parameter =
+    Parameter::text("node_id", "Only the placements on this node. Replicas of quiltd 0.5.0 ignore it.");

@@ -55,6 +55,14 @@ impl Source {
         }
     }
 
+    pub(crate) fn name(&self) -> &str {
+        match self {
+            Self::Own(object) => object.text(&["spec", "name"]),
+            Self::Projected { object, .. } => object.name(),
+            Self::Foreign { name, .. } => name,
+        }
+    }
+
     /// Returns the time of the creation in Unix seconds.
     pub(crate) fn created_at(&self) -> u64 {
         match self {
