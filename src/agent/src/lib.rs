@@ -74,6 +74,7 @@ mod supervisor;
 pub use control_plane::{gateway, replicas, roots};
 pub use endpoint::metrics;
 pub use error::AgentError;
+pub use host::replica_disk::ReplicaDisk;
 pub use node::requirements::{check_host, list_missing};
 pub use node::reset::{Reset, remove_containers};
 pub use node::stored_node::StoredNode;

@@ -5,6 +5,7 @@
 //! | [`identity`] | the agent's data directory, and the node's identity in that directory |
 //! | [`certificate`] | the self-signed certificate of the kubelet endpoint |
 //! | [`storage_path`] | chooses the directory for the data of PersistentVolumeClaims |
+//! | [`replica_disk`] | whether a replica of the control plane shares a file system with the Pods |
 //! | [`facts`] | the name, address, software and capacity of the host |
 //! | [`mounts`] | reads the mount table, and unmounts everything below a directory |
 //! | [`shared_file`] | opens files that a container can open too |
@@ -17,5 +18,6 @@ pub(crate) mod facts;
 pub(crate) mod identity;
 pub(crate) mod mounts;
 pub(crate) mod progress;
+pub(crate) mod replica_disk;
 pub(crate) mod shared_file;
 pub(crate) mod storage_path;

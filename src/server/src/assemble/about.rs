@@ -86,6 +86,16 @@ fn disk_free_percent(dir: &Path) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    /// The agent cannot import the reserve, so its threshold is a second constant.
+    #[test]
+    fn an_agent_evicts_before_a_replica_on_its_disk_refuses() {
+        for total in (26..46).flat_map(|bits| [2, 3].map(|times: u64| times << bits)) {
+            let reserve = quilt_raft::disk_reserve(total, quilt_raft::DISK_RESERVE_BYTES);
+            let evicts_below = quilt_agent::ReplicaDisk::free_bytes_min(total);
+            assert!((reserve + reserve / 5..total).contains(&evicts_below), "{evicts_below} of {total} bytes");
+        }
+    }
+
     #[test]
     fn free_space_is_a_percentage() {
         assert!(super::disk_free_percent(&std::env::temp_dir()).is_some_and(|percent| percent <= 100));

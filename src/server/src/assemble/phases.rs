@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use quilt_agent::ReplicaDisk;
 use quilt_controllers::Controllers;
 use quilt_host::audit::AuditLog;
 use quilt_host::exit::{Failure, Hinted};
@@ -77,6 +78,9 @@ pub(super) async fn serve(options: &Options, runtimes: Runtimes<'_>, limits: Con
     // rolling restarts, lifts this hold.
     hold.set(!matches!(Home::identity_of(&options.data_dir), Ok(None)));
     let home = open_data_dir(options, &identity)?;
+    // This fails if another replica has announced the same file system, which serves as well.
+    let _disk =
+        ReplicaDisk::announce(&options.data_dir).inspect_err(|error| tracing::debug!(%error, "disk not announced"));
 
     // Corrupt data is repaired from the peers, which may take indefinitely long. Close the ports meanwhile, so that
     // clients turn to another replica at once.

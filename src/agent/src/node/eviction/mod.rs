@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::error::AgentError;
+use crate::host::replica_disk::find_replica_bytes;
 use crate::node::eviction::thresholds::{Resource, Shortage, Threshold};
 use crate::options::AgentOptions;
 use crate::runtime::volumes;
@@ -56,6 +57,8 @@ pub(crate) struct Health {
 #[derive(Debug)]
 pub(crate) struct Monitor {
     thresholds: Vec<Threshold>,
+    /// Whether the thresholds are the default ones, which also leave room for a replica on the same disk.
+    is_default: bool,
     data_dir: PathBuf,
 }
 
@@ -63,7 +66,8 @@ impl Monitor {
     pub(crate) fn new(options: &AgentOptions) -> Result<Self, AgentError> {
         let thresholds = thresholds::parse(options.containers.eviction_hard.as_deref().unwrap_or(thresholds::DEFAULT))
             .map_err(|reason| AgentError::Option { option: "--eviction-hard", reason })?;
-        Ok(Self { thresholds, data_dir: options.data_dir.clone() })
+        let is_default = options.containers.eviction_hard.is_none();
+        Ok(Self { thresholds, is_default, data_dir: options.data_dir.clone() })
     }
 
     /// Returns the amounts that all Pods together may request: the capacity minus the reserved amounts and the eviction
@@ -112,6 +116,9 @@ impl Monitor {
     fn shortages(&self) -> Vec<Shortage> {
         let shortage = |threshold: &Threshold| {
             let (available, total) = threshold.resource.read(&self.data_dir)?;
+            if self.is_default && threshold.resource == Resource::Disk {
+                return threshold.at_least(find_replica_bytes(&self.data_dir, total), total).shortage(available, total);
+            }
             threshold.shortage(available, total)
         };
         self.thresholds.iter().filter_map(shortage).collect()

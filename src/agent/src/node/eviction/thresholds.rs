@@ -107,6 +107,11 @@ impl Threshold {
         }
     }
 
+    /// Returns this threshold for a resource of the size `total`, raised to `amount` if it is lower.
+    pub(super) fn at_least(self, amount: u64, total: u64) -> Self {
+        Self { minimum: Minimum::Amount(self.minimum_of(total).max(amount)), ..self }
+    }
+
     /// Returns the shortage, if there is one. A total of 0 never counts as a shortage, because file systems without a
     /// limit on inodes report that total.
     pub(super) fn shortage(self, available: u64, total: u64) -> Option<Shortage> {
@@ -169,6 +174,12 @@ mod tests {
         for off in ["", "nodefs.available<0%", "nodefs.available<100%", "pid.available<1"] {
             assert_eq!(minimums(off, 1000), [], "{off}");
         }
+    }
+
+    #[test]
+    fn a_replica_only_ever_raises_the_threshold() {
+        let share = parse("nodefs.available<5%").unwrap()[0];
+        assert_eq!([0, 49, 51].map(|amount| share.at_least(amount, 1000).minimum_of(1000)), [50, 50, 51]);
     }
 
     #[test]
