@@ -390,6 +390,7 @@ impl Fault {
             Self::Cut(_) | Self::Pause(_) => (Promise::G17, RESUME_TIMEOUT),
             Self::Firewall(_) => (Promise::G17, HANDOVER_TIMEOUT),
             Self::Disk(_, DiskFault::SlowSync(_)) => (Promise::G16, HANDOVER_TIMEOUT),
+            Self::Disk(_, DiskFault::NoReserve) => (Promise::G14, RESUME_TIMEOUT),
             Self::Links(LinkSet::PeersOf(_), _) => (Promise::G17, HANDOVER_TIMEOUT),
             _ => (Promise::G20, RESUME_TIMEOUT),
         }

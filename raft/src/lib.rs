@@ -68,7 +68,7 @@ pub use cluster_runners::{
 pub use disk::in_memory_snapshot::{InMemorySnapshot, Rows};
 pub use disk::parts::Parts;
 pub use disk::snapshot::{SnapshotFailed, SnapshotHome, SnapshotSink, SnapshotSource, WantedFile};
-pub use disk::space::{DISK_RESERVE, DISK_RESERVE_BYTES, Room, disk_reserve};
+pub use disk::space::{DISK_RESERVE, DISK_RESERVE_BYTES, DiskShortage, Room, disk_reserve};
 pub use election::leadership::Leadership;
 pub use election::loading::{Loading, LoadingGuard};
 pub use leader::feature_level::{LevelHold, refusal as feature_level_refusal};

@@ -10,7 +10,9 @@ use crate::fault::{
     Blocked, Calls, Clock, DiskFault, Fault, Files, Greed, LinkFault, LinkSet, MembershipChange, Order, Others,
     Partition, SUPPORTED_BYTES_PER_SECOND, Steps, Tail, Target, When,
 };
-use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G19, G20, G21, G22, G23};
+use crate::oracle::Promise::{
+    self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G14, G15, G16, G17, G19, G20, G21, G22, G23,
+};
 use Work::{Both, Objects, Quilt, Rollout};
 
 /// The load that clients generate during a scenario.
@@ -396,6 +398,8 @@ pub const SCENARIOS: &[Scenario] = &[
         &[phase(&[Fault::Hang(Target::Leader, Calls::Flushes)], LASTING_MS)], &[G16]),
     scenario("lasting-stalled-follower", "A follower with such a stall does not count among the failures tolerated, and stops.", Objects,
         &[phase(&[Fault::Hang(Target::Follower, Calls::Flushes)], LASTING_MS)], &[G16]),
+    scenario("lasting-full-follower", "A follower with a full disk steps aside and returns by itself, and the others take all writes.", Objects,
+        &[phase(&[Fault::Disk(Target::Follower, DiskFault::NoReserve)], LASTING_MS)], &[G14]),
     scenario("lasting-reverted", "A follower that returns to a snapshot of its disk is repaired without an operator.", Objects,
         &[phase(&[Fault::Revert(Others::Running)], LASTING_MS)], &[]),
     scenario("lasting-reverted-vote", "Until then it does not vote, so no leader is elected that lacks acknowledged writes.", Objects,

@@ -35,6 +35,8 @@ pub enum DiskFault {
     FailedSync(u64),
     /// The disk is full after this many more bytes.
     Full(u64),
+    /// The replica measures no free space, although its writes still succeed. It must step aside, and must not stop.
+    NoReserve,
     /// Every sync takes this many milliseconds longer.
     SlowSync(u64),
     /// Every sync reports success without syncing. Any store then loses writes in a power cut, so this fault tests that
@@ -47,6 +49,7 @@ impl Display for DiskFault {
         match self {
             Self::FailedSync(_) => f.write_str("failed sync"),
             Self::Full(_) => f.write_str("full disk"),
+            Self::NoReserve => f.write_str("no free space on the disk"),
             Self::SlowSync(ms) => write!(f, "syncs of {ms} ms"),
             Self::LyingSync => f.write_str("false syncs"),
         }
@@ -99,6 +102,7 @@ impl Disk {
             match fault {
                 DiskFault::FailedSync(most) => shim.fail_sync(rng.within(1..most + 1))?,
                 DiskFault::Full(bytes) => shim.leave_space(bytes)?,
+                DiskFault::NoReserve => shim.use_up_reserve()?,
                 DiskFault::SlowSync(ms) => shim.slow_syncs(Duration::from_millis(ms))?,
                 DiskFault::LyingSync => shim.fake_syncs()?,
             }
@@ -120,7 +124,7 @@ impl Disk {
 
     pub(super) fn may_end(&self, id: u16) -> bool {
         // A replica that cannot write its log must stop.
-        !matches!(self.fault, DiskFault::SlowSync(_) | DiskFault::LyingSync) && self.ids.contains(&id)
+        matches!(self.fault, DiskFault::FailedSync(_) | DiskFault::Full(_)) && self.ids.contains(&id)
     }
 
     /// Returns the replicas that may exit after the fault. On a busy host, a replica may notice a refused write only
@@ -138,6 +142,7 @@ impl Disk {
                 DiskFault::FailedSync(_) => self.end_failed_sync(cluster, id, before).await?,
                 DiskFault::LyingSync => Proof::counted(now.lies - before.lies, "false syncs"),
                 DiskFault::Full(_) => Proof::counted(now.refused - before.refused, "writes refused"),
+                DiskFault::NoReserve => check_aside(cluster, id).await?,
                 DiskFault::SlowSync(_) => {
                     let proof = Proof::counted(now.delayed - before.delayed, "syncs delayed");
                     let term = cut::term(cluster).await;
@@ -208,6 +213,21 @@ impl Disk {
         cluster.shim(id)?.power_cut(Tail::Dropped, &mut self.rng)?;
         Ok(proof)
     }
+}
+
+/// Checks that a replica without free space has stepped aside, and has not stored what the others have committed.
+async fn check_aside(cluster: &Cluster, id: u16) -> Result<Proof> {
+    let own = cluster.status(id).await?;
+    let leader = cluster.status(super::leader(cluster).await?).await?;
+    let committed = leader["committed_index"].as_u64().unwrap_or(0);
+    let missed = committed.saturating_sub(own["last_log_index"].as_u64().unwrap_or(0));
+
+    let proof = Proof::counted(missed, &format!("entries committed without replica {id}"));
+    if own["contact"] == "aside" {
+        return Ok(proof);
+    }
+    let explanation = format!("the contact of replica {id} is {}", own["contact"]);
+    Ok(proof.broken(Promise::G14, "a replica with a full disk steps aside", explanation))
 }
 
 /// Whether a process has exited. Reaps it if so.

@@ -42,7 +42,7 @@ pub enum Promise {
     G12,
     /// Corruption is detected, never served.
     G13,
-    /// A full disk refuses writes and recovers.
+    /// A replica with a full disk steps aside and returns, and a majority with room serves.
     G14,
     /// Clocks never break safety.
     G15,
@@ -80,7 +80,7 @@ impl Promise {
             Self::G11 => "a change of the members can always be completed",
             Self::G12 => "an operator can recover from a lost majority",
             Self::G13 => "changed bytes are detected and never served",
-            Self::G14 => "a full disk refuses writes, and recovers",
+            Self::G14 => "a majority with room serves",
             Self::G15 => "wrong clocks break nothing",
             Self::G16 => "slow disks break nothing",
             Self::G17 => "one-way network cuts break nothing",

@@ -361,6 +361,6 @@ scenario_tests! {
         clients_reset_quilt, clients_corrupt, sync_fails_on_follower, disk_slow_leader, clock_drifts, clock_frozen,
         rot_in_logs, rot_in_states, members_grow, members_demoted, pause_and_kill, cut_and_jump, rolling_under_loss,
         lasting_slow_leader, lasting_far_five, lasting_narrow, lasting_mtu, lasting_hung_disk, lasting_stalled_leader,
-        lasting_reverted_vote,
+        lasting_full_follower, lasting_reverted_vote,
     ],
 }

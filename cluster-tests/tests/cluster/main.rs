@@ -24,6 +24,7 @@ mod envtest;
 mod failover;
 mod first_cluster;
 mod floating_address;
+mod full_disk;
 mod health;
 mod keys;
 mod kubelets;

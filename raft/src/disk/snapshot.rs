@@ -77,6 +77,14 @@ pub trait SnapshotSink: Send + Sync + 'static {
     /// The parts received earlier cannot be read.
     fn wanted(&self) -> Result<Vec<WantedFile>, SnapshotFailed>;
 
+    /// The disk space that these parts will take.
+    ///
+    /// # Errors
+    /// The parts received earlier cannot be read.
+    fn count_wanted_bytes(&self) -> Result<u64, SnapshotFailed> {
+        Ok(0)
+    }
+
     /// The last log entry that the snapshot covers.
     fn position(&self) -> Position;
 
@@ -227,6 +235,11 @@ impl SnapshotSink for SnapshotReceiver {
     fn wanted(&self) -> Result<Vec<WantedFile>, SnapshotFailed> {
         let wanted = Self::wanted(self).map_err(failed)?;
         Ok(wanted.into_iter().map(|wanted| WantedFile { file: wanted.file, offset: wanted.offset }).collect())
+    }
+
+    fn count_wanted_bytes(&self) -> Result<u64, SnapshotFailed> {
+        let wanted = Self::wanted(self).map_err(failed)?;
+        Ok(wanted.iter().map(|wanted| self.manifest().files[wanted.file].size - wanted.offset).sum())
     }
 
     fn position(&self) -> Position {

@@ -1,12 +1,18 @@
-//! [`Space`]: tracks the free space on the voters' disks, and refuses writes before any of these disks is full.
+//! [`Space`]: tracks the free space on the voters' disks, so that no replica is given more than its disk can hold.
 //!
-//! The *reserve* is the space that should stay free on each disk. When any voter has less free space than that, the
-//! leader accepts no new objects, and below three quarters of the reserve it accepts only deletions. These three
-//! quarters are enough to flush, to compact and to recover. Both limits lift by themselves when there is room again.
-//! Neither applies to a transaction that sets `uses_reserve`, or to the deletion of a cluster.
+//! The *reserve* is the space that should stay free on each disk. Three quarters of it are enough to flush, to compact
+//! and to recover. Its last sixteenth is the *floor*.
 //!
-//! Disks are measured once a second, which is too seldom for fast writes. So the leader also counts the bytes that it
-//! has accepted since the measurements, and never accepts more than the fullest disk had to spare.
+//! A replica is *dispensable* while the other voters that have their reserve are a majority. When its own disk runs
+//! short, it does not limit the leader. It *steps aside* instead: it takes no more log until it has room or is needed.
+//!
+//! Every other voter limits the leader. When one of them lacks its reserve, the leader accepts no new objects, and
+//! below three quarters of the reserve it accepts only deletions and [upkeep](crate::Meter::admit_upkeep). Both limits
+//! lift by themselves when there is room again. Neither applies to a transaction that sets `uses_reserve`, or to the
+//! deletion of a cluster.
+//!
+//! Disks are measured once a second, which is too seldom for fast writes. So each replica also counts the bytes that it
+//! has accepted since the measurements, and never accepts more than there was to spare.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +46,11 @@ const COPIES: u64 = 3;
 /// small writes, such as the reports of nodes.
 const LARGE_BYTES: u64 = 32 << 10;
 const FOR_SMALL_BYTES: u64 = 16 << 20;
+/// The spare bytes that a replica reports if its disk is not to limit the leader.
+const NO_LIMIT: u64 = u64::MAX;
+/// The room that a replica reports when it has stepped aside. A leader of release 0.5.0 does not know this code, and so
+/// goes on as if that replica were down.
+const ASIDE_CODE: u32 = 4;
 
 /// How much room a disk has; a greater value means less room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
@@ -49,7 +60,7 @@ pub enum Room {
     Enough,
     /// Below the reserve: existing objects may be changed and deleted.
     Low,
-    /// Below three quarters of the reserve: only deletions are accepted.
+    /// Below three quarters of the reserve: only deletions and upkeep are accepted.
     Out,
 }
 
@@ -69,7 +80,7 @@ impl Room {
         match code {
             1 => Some(Self::Enough),
             2 => Some(Self::Low),
-            3 => Some(Self::Out),
+            3 | ASIDE_CODE => Some(Self::Out),
             _ => None,
         }
     }
@@ -79,8 +90,10 @@ impl Room {
         match self {
             Self::Enough => None,
             _ if !is_voter => Some(format!("the disk of replica {id} is nearly full: it cannot become a voter")),
-            Self::Low => Some(format!("the disk of replica {id} is nearly full: no new objects while it votes")),
-            Self::Out => Some(format!("the disk of replica {id} is full: only deletions while it votes")),
+            Self::Low => {
+                Some(format!("the disk of replica {id} is nearly full: new objects need a majority with room"))
+            }
+            Self::Out => Some(format!("the disk of replica {id} is full: it serves only if no majority has room")),
         }
     }
 }
@@ -89,33 +102,103 @@ impl Room {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Measurement {
     pub(crate) room: Room,
-    /// The bytes that may be written before only deletions are accepted.
+    /// The bytes that may be written before the room is [`Room::Out`]; from then on, the bytes above the floor.
     pub(crate) spare_bytes: u64,
 }
 
 impl Default for Measurement {
     fn default() -> Self {
-        Self { room: Room::Enough, spare_bytes: u64::MAX }
+        Self { room: Room::Enough, spare_bytes: NO_LIMIT }
     }
 }
 
 impl Measurement {
     fn worst(self, other: Self) -> Self {
-        Self { room: self.room.max(other.room), spare_bytes: self.spare_bytes.min(other.spare_bytes) }
+        match (self.room == Room::Out, other.room == Room::Out) {
+            (true, false) => self,
+            (false, true) => other,
+            _ => Self { room: self.room.max(other.room), spare_bytes: self.spare_bytes.min(other.spare_bytes) },
+        }
     }
+}
+
+/// Whether all writes can go on without this replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Need {
+    #[default]
+    Needed,
+    Dispensable,
+}
+
+/// Where the entries of an append end in the leader's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Entries {
+    /// Before the last committed entry: more have to follow before this replica helps to commit anything.
+    Backlog,
+    Newest,
+}
+
+/// A lack of room that makes the leader refuse ordinary writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskShortage {
+    /// The bytes that can still be written to the fullest disk that is needed.
+    pub left_bytes: u64,
+    /// A number that stays the same for as long as a disk that is needed lacks its reserve.
+    pub episode: u64,
 }
 
 #[derive(Debug, Default)]
 struct Disks {
     own: Measurement,
-    /// The worst measurement among the other voters.
+    /// The worst measurement among the other voters that limit the leader.
     others: Measurement,
-    /// The size of this replica's disk without its reserve.
-    usable_bytes: Option<u64>,
+    need: Need,
+    /// The reserve of this replica's disk.
+    reserve_bytes: u64,
     /// The free and the total bytes of this replica's disk.
     measured: Option<(u64, u64)>,
     /// Bytes accepted in each of the last intervals, the current one first.
     accepted: [u64; INTERVALS_UNSEEN],
+    /// For how many more intervals the disk counts as full, because entries or a snapshot did not fit. The leader keeps
+    /// offering them, so this lasts until they do.
+    overrun_intervals: usize,
+    /// See [`DiskShortage::episode`].
+    episode: u64,
+}
+
+impl Disks {
+    const fn room(&self) -> Room {
+        if self.overrun_intervals > 0 { Room::Out } else { self.own.room }
+    }
+
+    fn refuses_all_entries(&self) -> bool {
+        self.need == Need::Dispensable && self.own.room == Room::Out
+    }
+
+    fn is_aside(&self) -> bool {
+        self.refuses_all_entries() || self.overrun_intervals > 0
+    }
+
+    /// Whether this disk is short of room, and the writes go on regardless.
+    fn is_passed_over(&self) -> bool {
+        self.need == Need::Dispensable && self.own.room > Room::Enough || self.overrun_intervals > 0
+    }
+
+    fn bytes_above_floor(&self) -> u64 {
+        self.measured.map_or(u64::MAX, |(free, _)| free.saturating_sub(floor(self.reserve_bytes)))
+    }
+
+    /// The space that `bytes` will take, together with the writes that no measurement shows yet.
+    fn count_needed_bytes(&self, bytes: u64) -> u64 {
+        (self.accepted.iter().sum::<u64>() + bytes) * COPIES
+    }
+
+    /// What limits the writes if this replica leads. A dispensable leader is about to hand over. Until it has, it may
+    /// use its reserve down to the floor.
+    fn limit(&self) -> Measurement {
+        let to_floor = Measurement { room: Room::Enough, spare_bytes: self.bytes_above_floor() };
+        self.others.worst(if self.is_passed_over() { to_floor } else { self.own })
+    }
 }
 
 /// The room on the voters' disks. Clones share their state.
@@ -125,19 +208,29 @@ pub(crate) struct Space {
 }
 
 impl Space {
-    /// The last measurement of this replica's disk.
-    pub(crate) fn own(&self) -> Measurement {
-        self.disks.lock().own
+    /// The room and the spare bytes that this replica reports to its peers.
+    pub(crate) fn report(&self) -> (u32, u64) {
+        let disks = self.disks.lock();
+        let code = if disks.is_aside() { ASIDE_CODE } else { disks.room().code() };
+        (code, if disks.is_passed_over() { NO_LIMIT } else { disks.own.spare_bytes })
     }
 
     pub(crate) fn room(&self) -> Room {
-        self.own().room
+        self.disks.lock().room()
     }
 
-    /// Whether the disk of any voter has less than its reserve.
+    /// Whether a voter that is needed has less than its reserve.
     pub(crate) fn is_short(&self) -> bool {
-        let disks = self.disks.lock();
-        disks.own.worst(disks.others).room > Room::Enough
+        self.disks.lock().limit().room > Room::Enough
+    }
+
+    /// Whether this replica refuses what a leader sends, for lack of room.
+    pub(crate) fn is_aside(&self) -> bool {
+        self.disks.lock().is_aside()
+    }
+
+    pub(crate) fn note_need(&self, need: Need) {
+        self.disks.lock().need = need;
     }
 
     #[cfg(all(test, not(simulated)))]
@@ -145,15 +238,17 @@ impl Space {
         self.disks.lock().own.room = room;
     }
 
-    /// Records the worst of the other voters' recent measurements.
+    /// Records the other voters' recent measurements.
     pub(crate) fn note_others(&self, others: impl Iterator<Item = Measurement>) {
-        let worst = others.fold(Measurement::default(), Measurement::worst);
+        let limiting = others.filter(|other| other.spare_bytes != NO_LIMIT);
+        let worst = limiting.fold(Measurement::default(), Measurement::worst);
         self.disks.lock().others = worst;
     }
 
     /// How much log this disk can keep and still have room for the state.
     pub(crate) fn log_bytes_max(&self) -> u64 {
-        self.disks.lock().usable_bytes.map_or(u64::MAX, |usable| usable / 4)
+        let disks = self.disks.lock();
+        disks.measured.map_or(u64::MAX, |(_, total)| (total - disks.reserve_bytes) / 4)
     }
 
     /// Accepts a transaction and counts it, or names the limit that forbids it.
@@ -170,16 +265,15 @@ impl Space {
         }
 
         let mut disks = self.disks.lock();
-        let Measurement { room, spare_bytes } = disks.own.worst(disks.others);
+        let Measurement { room, spare_bytes } = disks.limit();
         let is_allowed = match room {
             Room::Enough => true,
             Room::Low => puts().all(|put| only_updates(txn, &put.key)),
             Room::Out => false,
         };
 
-        let needed = (disks.accepted.iter().sum::<u64>() + bytes) * COPIES;
         let kept_free = if bytes > LARGE_BYTES { FOR_SMALL_BYTES } else { 0 };
-        if !is_allowed || needed + kept_free > spare_bytes {
+        if !is_allowed || disks.count_needed_bytes(bytes) + kept_free > spare_bytes {
             return Err(DISK_RESERVE);
         }
 
@@ -188,14 +282,60 @@ impl Space {
         Ok(())
     }
 
+    /// Describes the shortage for which [`Self::admits`] has refused a transaction.
+    pub(crate) fn shortage(&self) -> DiskShortage {
+        let disks = self.disks.lock();
+        let Measurement { room, spare_bytes } = disks.limit();
+        let left_bytes = if room == Room::Out { spare_bytes } else { for_deletions(disks.reserve_bytes) };
+        DiskShortage { left_bytes: left_bytes.min(disks.bytes_above_floor()), episode: disks.episode }
+    }
+
+    /// Decides whether this replica takes `bytes` of entries from its leader, and counts them if so.
+    ///
+    /// A replica that is needed takes the newest entries even below the floor. The leader has accepted them knowing
+    /// this disk, and without them not even a deletion would be committed.
+    pub(crate) fn takes_entries(&self, bytes: u64, entries: Entries) -> bool {
+        let mut disks = self.disks.lock();
+        if disks.refuses_all_entries() {
+            return false;
+        }
+        if bytes == 0 {
+            return true;
+        }
+
+        let is_awaited = disks.need == Need::Needed && entries == Entries::Newest;
+        if !is_awaited && disks.count_needed_bytes(bytes) > disks.bytes_above_floor() {
+            disks.overrun_intervals = INTERVALS_UNSEEN;
+            return false;
+        }
+
+        if entries == Entries::Newest {
+            disks.overrun_intervals = 0;
+        }
+        disks.accepted[0] += bytes;
+        true
+    }
+
+    /// Decides whether this replica takes a snapshot of which it lacks `bytes`. One that fits is welcome even on a full
+    /// disk: it replaces the state and the log, which may be larger.
+    pub(crate) fn takes_snapshot(&self, bytes: u64) -> bool {
+        let mut disks = self.disks.lock();
+        let fits = bytes <= disks.bytes_above_floor();
+        if !fits {
+            disks.overrun_intervals = INTERVALS_UNSEEN;
+        }
+        fits
+    }
+
     /// Records the free and the total bytes of this replica's disk, and returns its room.
     fn measure(&self, free: u64, total: u64, reserve_bytes: u64) -> Room {
         let reserve = disk_reserve(total, reserve_bytes);
 
         let mut disks = self.disks.lock();
         let room = classify(disks.own.room, free, reserve);
-        disks.own = Measurement { room, spare_bytes: free.saturating_sub(for_deletions(reserve)) };
-        disks.usable_bytes = Some(total - reserve);
+        let kept_free = if room == Room::Out { floor(reserve) } else { for_deletions(reserve) };
+        disks.own = Measurement { room, spare_bytes: free.saturating_sub(kept_free) };
+        disks.reserve_bytes = reserve;
         disks.measured = Some((free, total));
         room
     }
@@ -210,20 +350,24 @@ impl Space {
         let mut disks = self.disks.lock();
         disks.accepted.rotate_right(1);
         disks.accepted[0] = 0;
+        disks.overrun_intervals = disks.overrun_intervals.saturating_sub(1);
+        if disks.limit().room == Room::Enough {
+            disks.episode += 1;
+        }
     }
 
     /// Checks free space until the replica stops.
     pub(crate) async fn watch(self, snapshots: Arc<dyn SnapshotHome>, reserve_bytes: u64) {
         loop {
             if let Some((free, total)) = snapshots.space() {
-                let before = self.room();
+                let before = self.disks.lock().own.room;
                 let now = self.measure(free, total, reserve_bytes);
                 if now > before {
                     tracing::error!(
                         free,
                         total,
                         ?now,
-                        "the disk is nearly full: writes that need more room are refused"
+                        "the disk is nearly full: new objects need a majority of voters with room"
                     );
                 } else if now < before {
                     tracing::warn!(free, ?now, "the disk has room again");
@@ -242,7 +386,12 @@ pub fn disk_reserve(total_bytes: u64, reserve_bytes: u64) -> u64 {
     reserve_bytes.min(total_bytes / 3 * 2)
 }
 
-/// The part of the reserve that only deletions, flushes and compactions may use.
+/// The part of the reserve that a replica does not use to catch up.
+const fn floor(reserve: u64) -> u64 {
+    reserve / 16
+}
+
+/// The part of the reserve that only deletions, upkeep, flushes and compactions may use.
 const fn for_deletions(reserve: u64) -> u64 {
     reserve / 4 * 3
 }
@@ -276,108 +425,4 @@ fn classify(before: Room, free: u64, reserve: u64) -> Room {
 }
 
 #[cfg(all(test, not(simulated)))]
-mod tests {
-    use quilt_proto::{Compare, Key, Op, Revision};
-
-    use super::*;
-
-    #[test]
-    fn a_cluster_can_be_deleted_on_a_full_disk() {
-        let space = Space::default();
-        space.set(Room::Out);
-
-        let admits = |cluster: &str, deleted: &[&str]| {
-            let key = |name: &str| Key::new(cluster, "quilt.sh", "records", "", name).expect("valid");
-            let ops = deleted.iter().map(|name| Op::delete(&key(name))).chain([Op::put(&key("mark"), "{}")]);
-            space.admits(&Txn::new(vec![], ops.collect())).is_ok()
-        };
-
-        assert!(admits("", &["entry", "name"]));
-        assert!(!admits("", &["entry"]));
-        assert!(!admits("c", &["entry", "name"]));
-    }
-
-    /// The room survives a round trip between replicas; a missing or newer value is not taken for a full disk.
-    #[test]
-    fn room_round_trips() {
-        for room in [Room::Enough, Room::Low, Room::Out] {
-            assert_eq!(Room::from_code(room.code()), Some(room));
-        }
-        assert_eq!([0, 9].map(Room::from_code), [None, None]);
-    }
-
-    /// A limit on writes lifts only when more space is free than when the limit took effect.
-    #[test]
-    fn limits_do_not_flap() {
-        use Room::{Enough, Low, Out};
-
-        let levels = [110, 99, 100, 105, 106, 75, 74, 78, 79, 80, 105, 106, 74];
-        let mut room = Enough;
-        let seen: Vec<Room> = levels
-            .into_iter()
-            .map(|free| {
-                room = classify(room, free, 100);
-                room
-            })
-            .collect();
-        assert_eq!(seen, [Enough, Low, Low, Low, Enough, Low, Out, Out, Low, Low, Low, Enough, Out]);
-    }
-
-    /// Deletions are always accepted, updates while there is some room, and new objects only with enough.
-    #[test]
-    fn deletions_are_always_accepted() {
-        let key = Key::new("c", "", "things", "", "x").expect("valid");
-        let delete = Txn::new(vec![], vec![Op::delete(&key)]);
-        let update = Txn::new(vec![Compare::at(&key, Revision::new(7))], vec![Op::put(&key, "v")]);
-        let create = Txn::new(vec![Compare::absent(&key)], vec![Op::put(&key, "v")]);
-        let blind = Txn::new(vec![], vec![Op::put(&key, "v")]);
-        let space = Space::default();
-
-        let expected = [
-            (Room::Enough, [true; 4]),
-            (Room::Low, [true, true, false, false]),
-            (Room::Out, [true, false, false, false]),
-        ];
-        for (room, accepted) in expected {
-            space.set(room);
-            assert_eq!([&delete, &update, &create, &blind].map(|txn| space.admits(txn).is_ok()), accepted);
-            assert_eq!(space.admits(&Txn { uses_reserve: true, ..create.clone() }), Ok(()));
-        }
-    }
-
-    /// However fast large objects are created or changed, half of a small disk stays free for flushes and compactions.
-    /// This holds for the leader's own disk, and for that of a follower, whose reports are two seconds old. Small
-    /// updates are accepted throughout.
-    #[test]
-    fn fast_writes_stop_in_time() {
-        const TOTAL: u64 = 200 << 20;
-        let key = Key::new("c", "", "things", "", "x").expect("valid");
-        let write = |compare, bytes| Txn::new(vec![compare], vec![Op::put(&key, vec![0; bytes])]);
-        for (compare, is_follower) in [Compare::absent(&key), Compare::exists(&key)]
-            .into_iter()
-            .flat_map(|compare| [(compare.clone(), false), (compare, true)])
-        {
-            let leader = Space::default();
-            let follower = Space::default();
-            let large = write(compare, 240 << 10);
-            let mut free = vec![TOTAL; 3];
-
-            for second in 0..60 {
-                if is_follower {
-                    follower.measure(free[second], TOTAL, DISK_RESERVE_BYTES);
-                    leader.note_others(std::iter::once(follower.own()));
-                } else {
-                    leader.measure(free[second + 2], TOTAL, DISK_RESERVE_BYTES);
-                }
-                leader.begin_interval();
-                let accepted = (0..1_000).filter(|_| leader.admits(&large).is_ok()).count() as u64;
-                free.push(free[second + 2].saturating_sub(accepted * COPIES * (240 << 10)));
-            }
-
-            let left = *free.last().expect("measured");
-            assert!((TOTAL / 2 - 1..TOTAL / 3 * 2).contains(&left), "{} MiB are left", left >> 20);
-            assert_eq!(leader.admits(&large), Err(DISK_RESERVE));
-            assert_eq!(leader.admits(&write(Compare::exists(&key), 4 << 10)), Ok(()));
-        }
-    }
-}
+mod tests;

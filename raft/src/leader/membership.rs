@@ -159,7 +159,7 @@ impl Membership {
 
         let slow = SLOW_SYNC.max(self.disk.sync().unwrap_or_default() * TIMES_SLOWER);
         let why = if report.room > Some(Room::Enough) {
-            "its disk has less room than the reserve, so that new objects would be refused: make room on it".to_owned()
+            "its disk has less room than the reserve, so that it would soon step aside: make room on it".to_owned()
         } else if let Some(sync) = report.sync.filter(|sync| *sync >= slow) {
             format!("a sync of its log takes {} ms, which writes would have to wait for: check its disk", millis(sync))
         } else if let Some(link) = self.describe_broken_link(id) {
@@ -363,7 +363,9 @@ impl Membership {
         let asked = TypeConfig::now();
         let reached = |metrics: &Metrics| {
             // A replica that no longer leads does not know the learner's log; the caller retries with the next leader.
+            // A learner with a full disk never catches up; the caller refuses it.
             metrics.replication.is_none()
+                || self.room(id) == Room::Out
                 || matched_index(metrics, id) >= target && has_answered_since(metrics, id, asked)
         };
 

@@ -22,6 +22,7 @@ use crate::base::peer::{
 };
 use crate::base::types::{TypeConfig, Vote};
 use crate::disk::snapshot::{SnapshotFailed, SnapshotHome, SnapshotSink, SnapshotSource, WantedFile, blocking};
+use crate::disk::space::Space;
 use crate::transport::connection::Connection;
 use crate::transport::convert;
 
@@ -40,6 +41,8 @@ pub(crate) enum SendError {
     Read(#[from] SnapshotFailed),
     #[error("the peer refused: {0}")]
     Refused(String),
+    #[error("the disk has no room for the snapshot")]
+    NoRoom,
 }
 
 impl From<Status> for SendError {
@@ -248,11 +251,17 @@ async fn send_state(
 pub(crate) async fn receive(
     raft: Raft,
     home: Arc<dyn SnapshotHome>,
+    space: Space,
     mut parts: Streaming<SnapshotPart>,
     progress: mpsc::Sender<Result<SnapshotProgress, Status>>,
 ) {
-    let last = match receive_and_install(&raft, home, &mut parts, &progress).await {
+    let last = match receive_and_install(&raft, home, &space, &mut parts, &progress).await {
         Ok(vote) => Progress::Vote(convert::vote_out(&vote)),
+        Err(error @ SendError::NoRoom) => {
+            // With this status the sender pauses before it tries again. It may have disconnected.
+            let _ = progress.send(Err(Status::unavailable(error.to_string()))).await;
+            return;
+        }
         Err(SendError::Status(status)) => {
             // The sender has disconnected; complete files are kept for the sender's next attempt.
             tracing::warn!(error = status.message(), "receiving a snapshot was interrupted");
@@ -271,6 +280,7 @@ pub(crate) async fn receive(
 async fn receive_and_install(
     raft: &Raft,
     home: Arc<dyn SnapshotHome>,
+    space: &Space,
     parts: &mut Streaming<SnapshotPart>,
     progress: &mpsc::Sender<Result<SnapshotProgress, Status>>,
 ) -> Result<Vote, SendError> {
@@ -281,6 +291,10 @@ async fn receive_and_install(
     let vote = convert::vote_in(header.vote);
 
     let mut sink = blocking(move || home.receive(&header.manifest)).await?;
+    if !space.takes_snapshot(sink.count_wanted_bytes()?) {
+        return Err(SendError::NoRoom);
+    }
+
     let wanted = sink.wanted()?.into_iter().map(wanted_out).collect();
     let wanted = Progress::Wanted(SnapshotWanted { files: wanted });
     // The sender may have disconnected; the next read shows that.

@@ -415,7 +415,17 @@ impl Replica {
         let _ = applied.wait_for(|mark| mark.index >= index).await;
     }
 
-    /// False once this replica has [lost contact](Contact::Lost). Every call that needs a leader then fails at once.
+    /// Fails while this replica has [stepped aside](Contact::Aside). Even a client that accepts stale data is better
+    /// served by another replica then: this state may be days old, and the others are known to work.
+    ///
+    /// # Errors
+    /// [`ReadError::NoLeader`], as for a linearizable read.
+    pub fn refuse_if_aside(&self) -> Result<(), ReadError> {
+        if self.contact() == Contact::Aside { Err(ReadError::NoLeader) } else { Ok(()) }
+    }
+
+    /// False once this replica has [lost contact](Contact::Lost) or [stepped aside](Contact::Aside). Every call that
+    /// needs a leader then fails at once.
     #[must_use]
     pub fn has_contact(&self) -> bool {
         !self.contact().is_cut_off()
@@ -605,6 +615,9 @@ impl Replica {
 
         if self.inner.leadership.borrow().held().is_some() {
             return true;
+        }
+        if self.contact() == Contact::Aside {
+            return false;
         }
 
         let leader = self.inner.raft.server_metrics().borrow_watched().current_leader;

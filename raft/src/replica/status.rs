@@ -115,8 +115,8 @@ pub struct Status {
     pub members: Vec<Member>,
     /// Whether a membership change is under way.
     pub membership_changing: bool,
-    /// How many more voters may fail before writes stop. A voter counts only if it answers this replica and serves its
-    /// own clients.
+    /// How many more voters may fail before writes stop. A voter counts only if it answers this replica, serves its
+    /// own clients, and has the reserve of its disk.
     pub failures_tolerated: u64,
     /// The voters that do not answer this replica.
     pub silent_voters: Vec<ReplicaId>,
@@ -130,7 +130,7 @@ pub struct Status {
     /// Whether a member that runs cannot connect to another one.
     #[serde(skip)]
     pub has_broken_link: bool,
-    /// Whether new objects are refused, because the disk of a voter is nearly full.
+    /// Whether new objects are refused, because no majority of the voters has room on its disks.
     #[serde(skip)]
     pub refuses_writes: bool,
     /// Load of this replica.
@@ -276,7 +276,8 @@ pub(crate) fn members(
     report: impl Fn(u64) -> Option<PeerReport>,
 ) -> (Vec<Member>, u64) {
     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-    let unfit = [silent_voters(metrics, peers), unready_voters(metrics, peers, &report)].concat();
+    let mut unfit = [silent_voters(metrics, peers), unready_voters(metrics, peers, &report)].concat();
+    unfit.extend(voters.iter().filter(|id| report(**id).is_some_and(|report| report.room > Some(Room::Enough))));
     let last = metrics.last_log_index;
 
     let members: Vec<Member> = metrics

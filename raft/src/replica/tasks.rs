@@ -16,6 +16,7 @@ use crate::disk::snapshot::SnapshotHome;
 use crate::election::leadership::{self, Leadership};
 use crate::election::role::{Role, watch_role};
 use crate::election::{Delays, Elections, Heartbeats, campaign_on_reset};
+use crate::health::aside::step_aside_while_full;
 use crate::health::disk_watch::DiskWatch;
 use crate::health::monitor::Monitor;
 use crate::health::progress::ProgressWatch;
@@ -334,6 +335,10 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         health: Arc::clone(&inner.health),
     };
     TypeConfig::spawn(pinger.run());
+
+    let space = inner.disk.space.clone();
+    let health = Arc::clone(&inner.health);
+    TypeConfig::spawn(step_aside_while_full(inner.raft.clone(), Arc::clone(&inner.peers), space, health));
 
     let id = inner.options.id;
     let cluster = inner.options.cluster.clone();

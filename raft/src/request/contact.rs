@@ -41,18 +41,20 @@ pub enum Contact {
     Stalled,
     /// The replica's Raft thread does not run, most likely because it waits for the disk.
     Hung,
+    /// The replica has contact, but has stepped aside because its disk is full: its state falls behind without limit.
+    Aside,
 }
 
 impl Contact {
     /// Whether a leader with a majority has answered within the longest lease.
     #[must_use]
     pub const fn has_leader(self) -> bool {
-        matches!(self, Self::Held | Self::Behind | Self::Stalled)
+        matches!(self, Self::Held | Self::Behind | Self::Stalled | Self::Aside)
     }
 
     /// Whether requests that need a leader fail at once.
     pub(crate) const fn is_cut_off(self) -> bool {
-        matches!(self, Self::Lost | Self::Hung)
+        matches!(self, Self::Lost | Self::Hung | Self::Aside)
     }
 }
 
@@ -75,6 +77,8 @@ pub(crate) struct Health {
     pub(crate) leader_is_slow: AtomicBool,
     /// The threads that serve clients do not run.
     pub(crate) api_hangs: AtomicBool,
+    /// While the replica has stepped aside, the contact that it would have otherwise.
+    contact_if_back: Mutex<Option<Contact>>,
 }
 
 impl Health {
@@ -89,6 +93,7 @@ impl Health {
             commits_stall: AtomicBool::default(),
             leader_is_slow: AtomicBool::default(),
             api_hangs: AtomicBool::default(),
+            contact_if_back: Mutex::default(),
         }
     }
 
@@ -96,8 +101,29 @@ impl Health {
         !matches!(*self.contact.borrow(), Contact::Starting | Contact::Held) || self.api_hangs.load(Ordering::Relaxed)
     }
 
+    /// Records whether the replica has stepped aside for its full disk.
+    pub(crate) fn note_aside(&self, is_aside: bool) {
+        let mut contact_if_back = self.contact_if_back.lock();
+        if is_aside == contact_if_back.is_some() {
+            return;
+        }
+
+        let found = contact_if_back.unwrap_or_else(|| *self.contact.borrow());
+        *contact_if_back = is_aside.then_some(found);
+        drop(contact_if_back);
+        self.publish(found);
+    }
+
     /// Sets the contact, and logs a change.
-    pub(crate) fn publish(&self, now: Contact) {
+    pub(crate) fn publish(&self, found: Contact) {
+        let now = match &mut *self.contact_if_back.lock() {
+            Some(contact_if_back) => {
+                *contact_if_back = found;
+                if found.is_cut_off() { found } else { Contact::Aside }
+            }
+            None => found,
+        };
+
         let before = *self.contact.borrow();
         if before == now {
             return;
@@ -112,6 +138,10 @@ impl Health {
                     "no leader: no contact with a majority for {timeout:?}; sending clients to other replicas"
                 );
             }
+            (_, Contact::Aside) => {
+                tracing::warn!("the disk is full: this replica steps aside, and sends clients to other replicas");
+            }
+            (Contact::Aside, _) => tracing::info!("this replica takes the log again"),
             (_, Contact::Behind) => tracing::warn!("this replica is more than {timeout:?} behind the leader"),
             (_, Contact::Stalled) => tracing::warn!("writes through this replica are not committed"),
             (_, Contact::Hung) => tracing::warn!("the Raft thread has not run for {timeout:?}: check the disk"),

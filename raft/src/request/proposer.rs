@@ -242,7 +242,10 @@ impl Proposer {
             } else if queue.bytes + bytes > QUEUE_BYTES_MAX {
                 Some(QUEUE_BYTES)
             } else {
-                self.space.admits(&txn).err()
+                self.space
+                    .admits(&txn)
+                    .err()
+                    .filter(|_| !meter::admit_upkeep(&self.applied, &txn, self.space.shortage()))
             };
             if let Some(limit) = limit {
                 let shed = shed.get_or_insert_default();

@@ -21,7 +21,7 @@ use crate::base::leader_id::LeaderId;
 use crate::base::peer::{BudgetRefusal, ForwardRequest};
 use crate::base::types::TypeConfig;
 use crate::election::leadership::Leadership;
-use crate::request::contact::Health;
+use crate::request::contact::{Contact, Health};
 use crate::request::destination::Destination;
 use crate::request::proposer::{BATCH_BYTES_MAX, ENTRY_COMMANDS_MAX, Proposer, Shed, limit_named};
 use crate::state::clock::Clock;
@@ -79,8 +79,10 @@ impl RequestForwarder {
                 settle_at = now + TICK;
             }
 
+            // A replica that has stepped aside would not see its registration in the log, and repeat it for ever.
             let mut register = None;
             if let Some(session) = self.requests.to_register()
+                && *self.health.contact.borrow() != Contact::Aside
                 && registered_at.is_none_or(|at| TypeConfig::now() >= at + REGISTER_AGAIN)
             {
                 registered_at = Some(TypeConfig::now());

@@ -247,6 +247,7 @@ fn build_report(service: &Service, peer: u64) -> PingReply {
     let link = service.peers.link(peer);
     let (acknowledged_term, acknowledged_index) =
         service.peers.get(peer).map(|asker| asker.acknowledged()).unwrap_or_default();
+    let (disk_room, disk_spare_bytes) = service.disk.space.report();
 
     PingReply {
         term: mark.term,
@@ -262,8 +263,8 @@ fn build_report(service: &Service, peer: u64) -> PingReply {
         slowest_log_sync_us: service.disk.speed().slowest_sync.map_or(0, micros),
         disk_is_slow: service.disk.is_slow(),
         wall_ms: wall_ms(),
-        disk_room: service.disk.space.room().code(),
-        disk_spare_bytes: Some(service.disk.space.own().spare_bytes),
+        disk_room,
+        disk_spare_bytes: Some(disk_spare_bytes),
         membership_index,
         asker_is_member,
         is_only_member: service.raft.metrics().borrow_watched().membership_config.nodes().count() == 1,

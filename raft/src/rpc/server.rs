@@ -3,10 +3,12 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use openraft::raft::AppendEntriesRequest;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::RwLock;
 use prost::Message as _;
@@ -32,6 +34,7 @@ use crate::base::trace_id::{log_forwarded_writes, trace_service};
 use crate::base::types::TypeConfig;
 use crate::disk::Disk;
 use crate::disk::snapshot::SnapshotHome;
+use crate::disk::space::Entries;
 use crate::election::Lease;
 use crate::election::leadership::Leadership;
 use crate::repair::log_guard::LogGuard;
@@ -75,6 +78,11 @@ pub(crate) struct Service {
 
 fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(error.to_string())
+}
+
+fn classify_entries(request: &AppendEntriesRequest<TypeConfig>) -> Entries {
+    let last = request.entries.last().map(|entry| entry.log_id.index);
+    if last < request.leader_commit.map(|id| id.index) { Entries::Backlog } else { Entries::Newest }
 }
 
 impl Service {
@@ -195,18 +203,29 @@ impl Data for Service {
         let guard = Arc::clone(&self.guard);
         let awaited = Awaited::new(Arc::clone(&self.hub), self.is_routine);
         let noted = Arc::clone(&awaited);
+        let space = self.disk.space.clone();
+        let lacks_room = Arc::new(AtomicBool::new(false));
+        let has_lacked_room = Arc::clone(&lacks_room);
 
         // A broken stream or an invalid message ends the requests; the leader opens a new stream.
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), move |message| {
             peers.note_received(from);
             let message = message.ok()?;
             let now = TypeConfig::now();
-            link.note_message(message.encoded_len(), now);
+            let bytes = message.encoded_len();
+            link.note_message(bytes, now);
             lease.appended(convert::vote_in(message.vote), now);
 
             let may_omit_replies = message.may_omit_replies;
             let request = convert::append_in(message);
             let request = request.inspect_err(|error| tracing::error!(%error, from, "invalid append request")).ok()?;
+
+            let entry_bytes = if request.entries.is_empty() { 0 } else { bytes as u64 };
+            if !space.takes_entries(entry_bytes, classify_entries(&request)) {
+                lacks_room.store(true, Ordering::Relaxed);
+                return None;
+            }
+
             noted.note_request(&request, may_omit_replies);
             guard.admits(&request).then_some(request)
         });
@@ -217,7 +236,12 @@ impl Data for Service {
             Ok(result) => awaited.build_reply(&result, &mut acknowledged).map(Ok),
             Err(error) => Some(Err(stopped(error))),
         });
-        Ok(Response::new(replies.boxed()))
+
+        // With this status the leader pauses before it tries again, as it does for a replica that is down.
+        let refusal = futures::stream::once(async move {
+            has_lacked_room.load(Ordering::Relaxed).then(|| Err(Status::unavailable("the disk is full")))
+        });
+        Ok(Response::new(replies.chain(refusal.filter_map(std::future::ready)).boxed()))
     }
 
     async fn forward(&self, request: Request<ForwardRequest>) -> Reply<ForwardReply> {
@@ -290,7 +314,8 @@ impl SnapshotTransfer for Service {
         let (progress_sender, progress) = mpsc::channel(4);
         let raft = self.raft.clone();
         let snapshots = Arc::clone(&self.snapshots);
-        TypeConfig::spawn(snapshot_transfer::receive(raft, snapshots, request.into_inner(), progress_sender));
+        let space = self.disk.space.clone();
+        TypeConfig::spawn(snapshot_transfer::receive(raft, snapshots, space, request.into_inner(), progress_sender));
         Ok(Response::new(ReceiverStream::new(progress)))
     }
 }

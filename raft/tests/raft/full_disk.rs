@@ -1,30 +1,36 @@
-//! Tests of a replica whose disk is nearly full while the other replicas have room: the alarms, and which replica leads
-//! then.
+//! Tests of replicas whose disks are nearly full: when they step aside and return, what the leader accepts meanwhile,
+//! and which replica leads.
 //!
-//! The *reserve* is the space that should stay free on each disk. While any voter has less, the leader refuses new
-//! objects, unless their transaction sets `uses_reserve`.
+//! The *reserve* is the space that should stay free on each disk. Unless a majority of the voters has it, the leader
+//! refuses new objects, except if their transaction sets `uses_reserve`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use quilt_proto::{FeatureLevel, Op, ReplicaId, Txn};
 use quilt_raft::{
-    AdminError, DISK_RESERVE, ProposeError, Replica, Room, SnapshotFailed, SnapshotHome, SnapshotSink, SnapshotSource,
+    AdminError, Consistency, Contact, DISK_RESERVE, DISK_RESERVE_BYTES, ProposeError, ReadError, Replica, Room,
+    SnapshotFailed, SnapshotHome, SnapshotSink, SnapshotSource, Status,
 };
 use quilt_state::Position;
 
-use crate::harness::{Cluster, DEADLINE, create, key};
+use crate::harness::{Cluster, DEADLINE, create, key, noise};
+
+pub(crate) const DISK_BYTES: u64 = 1 << 40;
+/// Free space below the reserve, and far below it.
+const LOW: u64 = 900 << 20;
+const OUT: u64 = 600 << 20;
 
 /// The storage of a replica, with a disk that the test can fill.
 pub(crate) struct FillableDisk {
     inner: Arc<dyn SnapshotHome>,
-    full: Arc<AtomicBool>,
+    free_bytes: Arc<AtomicU64>,
 }
 
 impl FillableDisk {
-    pub(crate) fn new(inner: Arc<dyn SnapshotHome>, full: Arc<AtomicBool>) -> Self {
-        Self { inner, full }
+    pub(crate) fn new(inner: Arc<dyn SnapshotHome>, free_bytes: Arc<AtomicU64>) -> Self {
+        Self { inner, free_bytes }
     }
 }
 
@@ -62,8 +68,7 @@ impl SnapshotHome for FillableDisk {
     }
 
     fn space(&self) -> Option<(u64, u64)> {
-        let total = 1 << 40;
-        Some((if self.full.load(Ordering::Relaxed) { 0 } else { total }, total))
+        Some((self.free_bytes.load(Ordering::Relaxed), DISK_BYTES))
     }
 
     fn members(&self) -> Option<Bytes> {
@@ -101,18 +106,119 @@ async fn wait_for_refusals(replica: &Replica, are_refused: bool) {
     }
 }
 
-/// A learner whose disk is full is not promoted to voter, so the others go on creating objects.
+/// Starts a cluster, and returns it with its leader and its followers.
+async fn start<const FOLLOWERS: usize>() -> (Cluster, u64, [u64; FOLLOWERS]) {
+    let cluster = Cluster::start(FOLLOWERS as u64 + 1).await;
+    let leader = cluster.leader().await;
+    let followers: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
+    (cluster, leader, followers.try_into().expect("all others follow"))
+}
+
+fn room_of(status: &Status, id: u64) -> Option<Room> {
+    status.members.iter().find(|member| member.id.0 == id)?.disk_room
+}
+
+/// Fills the disk of a follower, and waits until it has stepped aside and the leader knows that.
+async fn set_aside(cluster: &Cluster, leader: u64, id: u64, free_bytes: u64) {
+    cluster.leave_free(id, free_bytes);
+    cluster.until(id, |status| status.contact == Contact::Aside).await;
+    cluster.until(leader, |status| status.unready_voters.contains(&ReplicaId(id)) && !status.refuses_writes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_follower_steps_aside_and_returns() {
+    let (cluster, leader, [full, other]) = start().await;
+    set_aside(&cluster, leader, full, OUT).await;
+
+    let stored = cluster.get(full).status().last_log_index;
+    for number in 0..20 {
+        cluster.get(other).propose(create(&format!("new-{number}")), DEADLINE).await.expect("a majority has room");
+    }
+    assert_eq!(cluster.get(full).status().last_log_index, stored);
+    assert_eq!(cluster.get(leader).status().failures_tolerated, 0);
+    assert_eq!(cluster.get(full).propose(create("here"), DEADLINE).await, Err(ProposeError::NotApplied));
+    assert_eq!(cluster.get(full).read(Consistency::Linearizable, DEADLINE).await.err(), Some(ReadError::NoLeader));
+
+    cluster.leave_free(full, DISK_BYTES);
+    cluster.until(leader, |status| status.failures_tolerated == 1 && status.alarms.is_empty()).await;
+    cluster.get(full).propose(create("here"), DEADLINE).await.expect("it serves again");
+    cluster.same_state().await;
+    cluster.stop().await;
+}
+
+/// The follower is needed once the leader has died, and catches up within its reserve.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_follower_steps_in_so_that_deletions_go_on() {
+    let (mut cluster, leader, [full, other]) = start().await;
+    set_aside(&cluster, leader, full, OUT).await;
+    cluster.get(leader).propose(create("missed"), DEADLINE).await.expect("a majority has room");
+
+    cluster.kill(leader);
+    assert_eq!(cluster.leader().await, other);
+    let delete = Txn::new(Vec::new(), vec![Op::delete(&key("missed"))]);
+    cluster.get(other).propose(delete, DEADLINE).await.expect("deletions are accepted");
+    wait_for_refusals(cluster.get(other), true).await;
+
+    cluster.restart(leader).await;
+    wait_for_refusals(cluster.get(other), false).await;
+    cluster.until(full, |status| status.contact == Contact::Aside).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn five_replicas_do_without_two_full_ones_but_not_three() {
+    let (cluster, leader, [first, second, third, _]) = start().await;
+    cluster.leave_free(second, OUT);
+    set_aside(&cluster, leader, first, OUT).await;
+    set_aside(&cluster, leader, second, OUT).await;
+    cluster.get(third).propose(create("new"), DEADLINE).await.expect("a majority has room");
+
+    cluster.leave_free(third, OUT);
+    cluster.until(leader, |status| status.refuses_writes && status.unready_voters.is_empty()).await;
+    wait_for_refusals(cluster.get(leader), true).await;
+    let urgent = Txn { uses_reserve: true, ..create("roster") };
+    cluster.get(first).propose(urgent, DEADLINE).await.expect("changes of the members use the reserve");
+    cluster.same_state().await;
+
+    cluster.leave_free(first, DISK_BYTES);
+    wait_for_refusals(cluster.get(leader), false).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_waits_until_it_fits() {
+    let (mut cluster, leader, [full, other]) = start().await;
+    // One MiB is left above the floor.
+    set_aside(&cluster, leader, full, DISK_RESERVE_BYTES / 16 + (1 << 20)).await;
+    let applied = cluster.get(full).status().applied_index;
+    for number in 0..8 {
+        let txn = Txn::new(vec![], vec![Op::put(&key(&format!("large-{number}")), noise(number, 256 << 10))]);
+        cluster.get(leader).propose(txn, DEADLINE).await.expect("a majority has room");
+    }
+    cluster.get(leader).admin().purge_log(0).await.expect("purged").expect("the log was not empty");
+
+    // The follower stays aside even when the leader has nobody else. By the time that the other one is silent for two
+    // seconds, the snapshot has been offered several times.
+    cluster.kill(other);
+    let is_silent =
+        |status: &Status| status.members.iter().any(|it| it.id.0 == other && it.last_heard_ms > Some(2_000));
+    cluster.until(full, is_silent).await;
+    assert_eq!(cluster.get(full).contact(), Contact::Aside);
+    assert_eq!(cluster.get(full).status().applied_index, applied);
+
+    cluster.leave_free(full, DISK_BYTES);
+    cluster.until(full, |status| status.contact == Contact::Held && status.applied_index > applied).await;
+    wait_for_refusals(cluster.get(full), false).await;
+    cluster.same_state().await;
+    cluster.stop().await;
+}
+
+/// A learner whose disk is full steps aside too, and is not promoted to voter.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_with_a_full_disk_gets_no_vote() {
-    let cluster = Cluster::start(3).await;
-    let leader = cluster.leader().await;
-    let full = cluster.ids().into_iter().find(|id| *id != leader).expect("a follower");
+    let (cluster, leader, [full, _]) = start().await;
     let admin = cluster.get(leader).admin();
-
-    cluster.fill_disk(full, true);
-    cluster.until(leader, |status| status.refuses_writes).await;
-    let urgent = Txn { uses_reserve: true, ..create("roster") };
-    cluster.get(full).propose(urgent, DEADLINE).await.expect("changes of the members use the reserve");
+    set_aside(&cluster, leader, full, 0).await;
 
     admin.demote(ReplicaId(full)).await.expect("demoted");
     let refused = admin.promote(ReplicaId(full), DEADLINE).await;
@@ -120,33 +226,26 @@ async fn a_replica_with_a_full_disk_gets_no_vote() {
         matches!(&refused, Err(AdminError::Refused(why)) if why.contains("less room than the reserve")),
         "{refused:?}"
     );
-    wait_for_refusals(cluster.get(full), false).await;
+    cluster.get(leader).propose(create("new"), DEADLINE).await.expect("the voters have room");
 
-    cluster.fill_disk(full, false);
+    cluster.leave_free(full, DISK_BYTES);
     cluster.until(leader, |status| status.alarms.is_empty()).await;
     admin.promote(ReplicaId(full), DEADLINE).await.expect("promoted");
     cluster.stop().await;
 }
 
-/// All replicas raise an alarm for a follower whose disk is full. A transfer of leadership never chooses that follower,
-/// and is refused if it names that follower, unless the caller forces it.
-///
-/// When the leader dies, the follower with room takes over, and refuses new objects until the full disk has room again.
+/// All replicas raise an alarm for a follower that lacks its reserve, although it serves. A transfer of leadership never
+/// chooses that follower, and is refused if it names that follower, unless the caller forces it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_with_a_full_disk_does_not_lead() {
-    let mut cluster = Cluster::start(3).await;
-    let leader = cluster.leader().await;
-    let [full, other] = cluster.ids().into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
-        panic!("two followers")
-    };
-    cluster.get(leader).propose(create("before"), DEADLINE).await.expect("written");
-
-    cluster.fill_disk(full, true);
-    let alarm = format!("the disk of replica {full} is full");
+    let (cluster, leader, [full, other]) = start().await;
+    cluster.leave_free(full, LOW);
+    let alarm = format!("the disk of replica {full} is nearly full");
     for id in [leader, other] {
         let raised = |alarms: &[String]| alarms.iter().any(|text| text.starts_with(&alarm));
-        cluster.until(id, |status| raised(&status.alarms)).await;
+        cluster.until(id, |status| raised(&status.alarms) && status.failures_tolerated == 0).await;
     }
+    wait_for_refusals(cluster.get(full), false).await;
 
     let admin = cluster.get(other).admin();
     let refused = admin.transfer_leadership(Some(ReplicaId(full))).await;
@@ -154,20 +253,8 @@ async fn a_replica_with_a_full_disk_does_not_lead() {
     assert_eq!(admin.transfer_leadership(None).await, Ok(ReplicaId(other)));
     assert_eq!(admin.transfer_leadership(None).await, Ok(ReplicaId(leader)));
     assert_eq!(admin.transfer_leadership_anyway(Some(ReplicaId(full))).await, Ok(ReplicaId(full)));
-    assert_eq!(admin.transfer_leadership(Some(ReplicaId(leader))).await, Ok(ReplicaId(leader)));
 
-    let delete = Txn::new(Vec::new(), vec![Op::delete(&key("before"))]);
-    cluster.get(leader).propose(delete, DEADLINE).await.expect("deletions are accepted");
-    cluster.same_state().await;
-    cluster
-        .until(full, |status| status.members.iter().any(|it| it.id.0 == other && it.disk_room == Some(Room::Enough)))
-        .await;
-    cluster.kill(leader);
-    assert_eq!(cluster.leader().await, other);
-    wait_for_refusals(cluster.get(full), true).await;
-
-    cluster.fill_disk(full, false);
-    cluster.until(other, |status| !status.alarms.iter().any(|text| text.contains("disk"))).await;
-    wait_for_refusals(cluster.get(full), false).await;
+    cluster.until(other, |status| room_of(status, full) == Some(Room::Low)).await;
+    cluster.get(other).propose(create("led"), DEADLINE).await.expect("a majority has room, whoever leads");
     cluster.stop().await;
 }

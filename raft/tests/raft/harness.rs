@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quilt_proto::{Compare, Key, Op, ReplicaId, Revision, Txn};
@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
 use crate::authority::Authority;
-use crate::full_disk::FillableDisk;
+use crate::full_disk::{DISK_BYTES, FillableDisk};
 use crate::throttled_log::{Throttle, ThrottledLog};
 
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
@@ -59,7 +59,7 @@ pub(crate) fn silent_address() -> (TcpListener, String) {
 struct Node {
     dir: TempDir,
     throttle: Arc<Throttle>,
-    disk_is_full: Arc<AtomicBool>,
+    free_bytes: Arc<AtomicU64>,
     address: SocketAddr,
     feature_level: u32,
     running: Option<(Replica, Home)>,
@@ -155,9 +155,9 @@ impl Cluster {
         let address = listener.local_addr().expect("bound");
         let dir = tempfile::tempdir().expect("a directory");
         let throttle = Arc::default();
-        let disk_is_full = Arc::default();
+        let free_bytes = Arc::new(DISK_BYTES.into());
 
-        self.nodes.insert(id, Node { dir, throttle, disk_is_full, address, feature_level, running: None });
+        self.nodes.insert(id, Node { dir, throttle, free_bytes, address, feature_level, running: None });
         self.open(id, listener).await;
         (id, address.to_string())
     }
@@ -183,7 +183,7 @@ impl Cluster {
         let identity = self.authority.identity(ReplicaId(id));
         let data = self.data(id);
         let throttle = Arc::clone(&self.nodes[&id].throttle);
-        let disk_is_full = Arc::clone(&self.nodes[&id].disk_is_full);
+        let free_bytes = Arc::clone(&self.nodes[&id].free_bytes);
 
         async move {
             let home = open_home(&data, id).await;
@@ -198,7 +198,7 @@ impl Cluster {
 
             let transport = TransportOptions { listener, identity };
             let log = Arc::new(ThrottledLog::new(home.log.clone(), throttle));
-            let snapshots = Arc::new(FillableDisk::new(Arc::new(home.snapshots.clone()), disk_is_full));
+            let snapshots = Arc::new(FillableDisk::new(Arc::new(home.snapshots.clone()), free_bytes));
             let parts = Parts { log, snapshots, ..Parts::from_home(&home) };
             let replica = Replica::open(options, parts, Some(transport)).await?;
             Ok((replica, home))
@@ -227,9 +227,9 @@ impl Cluster {
         &self.nodes[&id].throttle
     }
 
-    /// Fills a replica's disk, or frees it.
-    pub(crate) fn fill_disk(&self, id: u64, full: bool) {
-        self.nodes[&id].disk_is_full.store(full, Ordering::Relaxed);
+    /// Sets the free space that a replica measures.
+    pub(crate) fn leave_free(&self, id: u64, bytes: u64) {
+        self.nodes[&id].free_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// The data of a running replica.

@@ -82,7 +82,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The replica {{ $labels.instance }} has only {{ $value | humanize1024 }}B free. Below 1 GiB, writes are refused.
+          summary: The replica {{ $labels.instance }} has only {{ $value | humanize1024 }}B free. It needs 1 GiB.
           runbook: docs/operate/recovery.md#a-disk-is-full
 
       - alert: QuiltdDiskFull
@@ -90,7 +90,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Writes are refused because the disk of a replica is full. quiltd status names it.
+          summary: The disk of a replica is full. quiltd status names it, and says whether writes are refused.
           runbook: docs/operate/recovery.md#a-disk-is-full
 
       - alert: QuiltdClockWrong

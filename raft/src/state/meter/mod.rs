@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 
 use crate::base::error::OverBudget;
 use crate::base::host;
+use crate::disk::space::DiskShortage;
 use crate::state::applied::Applied;
 use crate::state::view::View;
 
@@ -55,6 +56,13 @@ pub trait Meter: Any + Send + Sync {
     /// # Errors
     /// The tenant's budget has no room for the transaction.
     fn admit(&self, txn: &Txn, latest: &dyn Fn(&Key) -> Option<Record>) -> Result<Option<Reservation>, OverBudget>;
+
+    /// Decides on the leader whether a transaction passes as *upkeep*, although the disks have no room for it as an
+    /// ordinary write. Upkeep changes what exists already, which is how anything is freed or taken out of service. The
+    /// meter has to bound it by what is left in `shortage`.
+    fn admit_upkeep(&self, _txn: &Txn, _latest: &dyn Fn(&Key) -> Option<Record>, _shortage: DiskShortage) -> bool {
+        false
+    }
 
     /// The clusters whose history should be removed as early as watches allow.
     fn clusters_short_of_room(&self) -> Vec<String>;
@@ -169,6 +177,12 @@ impl Changing<'_> {
 pub(crate) fn admit(applied: &Arc<Applied>, txn: &Txn) -> Result<Option<Reservation>, OverBudget> {
     let Some(meter) = applied.metering().meter.get() else { return Ok(None) };
     meter.admit(txn, &|key| View::newest(applied).get(key).ok().flatten())
+}
+
+/// Asks the meter whether a transaction passes as [upkeep](Meter::admit_upkeep).
+pub(crate) fn admit_upkeep(applied: &Arc<Applied>, txn: &Txn, shortage: DiskShortage) -> bool {
+    let Some(meter) = applied.metering().meter.get() else { return false };
+    meter.admit_upkeep(txn, &|key| View::newest(applied).get(key).ok().flatten(), shortage)
 }
 
 /// Counts the state, and again after every snapshot, until the replica stops.

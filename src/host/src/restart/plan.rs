@@ -152,7 +152,7 @@ pub fn find_weakness(status: &Status) -> Option<String> {
 
     let voters: u64 = status.members.iter().map(|member| u64::from(member.voter)).sum();
     if status.failures_tolerated < voters.saturating_sub(1) / 2 {
-        return Some("a voter does not answer".to_owned());
+        return Some("a voter does not answer, or its disk is nearly full".to_owned());
     }
 
     None

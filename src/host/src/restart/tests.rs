@@ -65,7 +65,7 @@ fn the_next_replica_waits_until_all_are_back() {
             Some("replica 3 runs quiltd 0.1.0, which is too old to run beside this release"),
         ),
         ("/leader", Value::Null, Some("no leader answers")),
-        ("/failures_tolerated", json!(0), Some("a voter does not answer")),
+        ("/failures_tolerated", json!(0), Some("a voter does not answer, or its disk is nearly full")),
         ("/members/2/last_contact_ms", json!(9_000), Some("replica 3 does not answer")),
         ("/members/2/about/restart/is_ready", json!(false), Some("replica 3 is not ready")),
         ("/loading_voters", json!([3]), Some("replica 3 is still loading its indexes")),

@@ -132,6 +132,7 @@ const fn leader_failure(contact: Contact) -> Option<&'static str> {
         Contact::Behind => Some("this replica is far behind the leader"),
         Contact::Stalled => Some("writes through this replica are not committed"),
         Contact::Hung => Some("the Raft thread of this replica does not run"),
+        Contact::Aside => Some("this replica has stepped aside, because its disk is full"),
     }
 }
 

@@ -163,6 +163,8 @@ impl Objects {
         permit: &Permit,
         feed: &mut Option<Box<Feed>>,
     ) -> Result<Response<Body>, Problem> {
+        request.api.replica.refuse_if_aside()?;
+
         let Parts { method, uri, .. } = parts;
         match self {
             Self::Aggregated(service) => Box::pin(aggregation::serve(request, &service, method, uri, body)).await,

@@ -40,6 +40,7 @@ impl Service {
             Err(_) => return Err(Status::invalid_argument(format!("unknown consistency {consistency}"))),
         };
 
+        self.replica.refuse_if_aside().map_err(|error| read_error(&error))?;
         let view = self.replica.read(consistency, DEADLINE).await.map_err(|error| read_error(&error))?;
         if revision == 0 { Ok(view) } else { view.at(Revision::new(revision)).map_err(|error| read_error(&error)) }
     }

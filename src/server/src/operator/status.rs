@@ -14,7 +14,7 @@ use quilt_api_types::status::{self, AT_RISK, About, AnsweredBy, ClaimBackups, HE
 use quilt_host::output::counted;
 use quilt_host::tls::validity;
 use quilt_kube_api::control_plane::{Roster, Standing};
-use quilt_raft::{Contact, Handler, Replica, Role, Status};
+use quilt_raft::{Contact, Handler, Replica, Role, Room, Status};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -192,7 +192,9 @@ fn summary(status: &Status, claims: Option<&ClaimBackups>) -> String {
         (Some(leader), Role::Leader) => {
             let all_serve =
                 status.contact == Contact::Held && status.silent_voters.is_empty() && status.unready_voters.is_empty();
-            let is_healthy = all_serve && !status.has_broken_link && !status.refuses_writes && !status.has_conflict;
+            let all_have_room = status.members.iter().all(|it| !it.voter || it.disk_room <= Some(Room::Enough));
+            let is_healthy =
+                all_serve && all_have_room && !status.has_broken_link && !status.refuses_writes && !status.has_conflict;
             let risk = claims.and_then(claims::summarize_risk);
             let verdict = match risk {
                 _ if !is_healthy => "degraded",
@@ -266,6 +268,8 @@ mod tests {
             |ids: &[u64]| Status { silent_voters: ids.iter().copied().map(ReplicaId).collect(), ..healthy.clone() };
         let lost = Status { leader: None, contact: Contact::Lost, ..silent(&[2, 3]) };
         let behind = Status { contact: Contact::Behind, ..healthy.clone() };
+        let mut one_is_low = healthy.clone();
+        one_is_low.members[0].disk_room = Some(Room::Low);
 
         for (status, summary, alarm) in [
             (healthy.clone(), "healthy: replica 1 leads 1 voter (term 1), 0 failures tolerated", None),
@@ -273,6 +277,7 @@ mod tests {
             (silent(&[2, 3]), "degraded: ", Some("degraded: replicas 2, 3 do not answer replica 1")),
             (Status { has_broken_link: true, ..healthy.clone() }, "degraded: ", None),
             (Status { refuses_writes: true, ..healthy.clone() }, "degraded: ", None),
+            (one_is_low, "degraded: ", None),
             (lost, "no leader: ", Some("no leader: replica 1 has no contact with a majority")),
             (behind, "degraded: ", Some("replica 1 is far behind the leader")),
             (Status { has_conflict: true, ..healthy.clone() }, "degraded: ", None),

@@ -237,7 +237,8 @@ impl Problem {
     fn disk_full() -> Self {
         let message = format!(
             "the disk of a replica is nearly full: its last {} MiB, or two thirds of a small disk, are kept for deletions \
-             and recovery, and writes are refused until there is room again (limit {DISK_RESERVE})",
+             and recovery; until a majority of the replicas has room again, new objects are refused and changes are \
+             rationed (limit {DISK_RESERVE})",
             DISK_RESERVE_BYTES >> 20
         );
 

@@ -44,6 +44,14 @@ impl KeyedPut<'_> {
         (parts.cluster.is_empty() || parts.group == INTERNAL_GROUP) && resources.contains(&parts.resource)
     }
 
+    fn counts_for_budget(&self) -> bool {
+        // An update of a record that belongs to no cluster does not count. Only the control plane's operator makes
+        // such updates, and no tenant's budget may prevent them.
+        let counts = !self.key.cluster().is_empty()
+            || (self.exists != Some(true) && tenant_of_record(&self.key, &self.put.value).is_some());
+        counts && !self.is_internal(&SIGNING_KEYS)
+    }
+
     /// Whether the put stores a small Event that reports an exceeded budget.
     fn reports_refusal(&self) -> bool {
         let parts = self.key.parts();
@@ -79,6 +87,13 @@ pub(super) struct Puts<'a>(Vec<KeyedPut<'a>>);
 
 impl<'a> Puts<'a> {
     pub(super) fn from_txn(txn: &'a Txn) -> Self {
+        let mut puts = Self::all(txn);
+        puts.0.retain(KeyedPut::counts_for_budget);
+        puts
+    }
+
+    /// Also returns the puts that no budget limits.
+    pub(super) fn all(txn: &'a Txn) -> Self {
         let compared = txn.compares.iter().filter_map(|compare| Some((&compare.key, compare.expects_key()?)));
         let mut compared: Vec<(&Bytes, bool)> = compared.collect();
         compared.sort_unstable();
@@ -87,18 +102,18 @@ impl<'a> Puts<'a> {
             let Some(op::Kind::Put(put)) = &op.kind else { return None };
             let key = Key::from_bytes(put.key.clone()).ok()?;
             let exists = compared.binary_search_by(|(key, _)| (*key).cmp(&put.key)).ok().map(|at| compared[at].1);
-
-            // An update of a record that belongs to no cluster does not count. Only the control plane's operator makes
-            // such updates, and no tenant's budget may prevent them.
-            let counts =
-                !key.cluster().is_empty() || (exists != Some(true) && tenant_of_record(&key, &put.value).is_some());
-            let put = KeyedPut { key, put, exists };
-            if !counts || put.is_internal(&SIGNING_KEYS) {
-                return None;
-            }
-            Some(put)
+            Some(KeyedPut { key, put, exists })
         });
         Self(puts.collect())
+    }
+
+    pub(super) const fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether the transaction writes records that belong to no cluster.
+    pub(super) fn are_in_tenant_range(&self) -> bool {
+        self.0.iter().any(|put| put.key.cluster().is_empty())
     }
 
     /// Returns the tenant that the transaction counts for, which is that of its first put.

@@ -16,6 +16,7 @@ use quilt_proto::{Key, Record, Revision};
 use serde::Deserialize;
 
 use super::rules::{Limit, Overdraft};
+use super::upkeep::Upkeep;
 use crate::store::PODS;
 use crate::store::tenant_policy::{BACKUP_ACCOUNTS, POLICIES, TenantPolicy, enforcement_key};
 
@@ -153,6 +154,7 @@ pub(super) struct TenantAccount {
     history: History,
     pub(super) in_flight: Amounts,
     pub(super) overdraft: Overdraft,
+    pub(super) upkeep: Upkeep,
     /// The number of refused writes, for each limit.
     pub(super) refused: [u64; Limit::ALL.len()],
     pub(super) warned_at: Option<Instant>,
@@ -172,6 +174,8 @@ pub(super) struct Ledger {
     pub(super) is_enforced: bool,
     pub(super) clusters: HashMap<Arc<str>, ClusterAccount>,
     pub(super) tenants: HashMap<Arc<str>, TenantAccount>,
+    /// The upkeep of the records that belong to no tenant.
+    pub(super) own_upkeep: Upkeep,
 }
 
 /// Returns the account with this id, and creates it if needed. Unlike `HashMap::entry`, it copies the id only for a new

@@ -3,7 +3,8 @@
 //!
 //! Usage is not replicated: every replica derives it from its own state, and keeps the totals in the [`ledger`]. The
 //! leader checks every transaction before it proposes it, so the budget applies to all writers alike. [`demand`]
-//! computes what a transaction needs, and [`rules`] decides whether the budget has room for that.
+//! computes what a transaction needs, and [`rules`] decides whether the budget has room for that. The same
+//! demand decides which writes pass as [`upkeep`] when the disks are full.
 
 mod demand;
 mod ledger;
@@ -11,6 +12,7 @@ mod metrics;
 mod rules;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +20,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use quilt_api_types::tenants::Usage;
 use quilt_proto::{Event, Key, Record, Revision, Txn};
-use quilt_raft::{Meter, OverBudget, Reservation};
+use quilt_raft::{DiskShortage, Meter, OverBudget, Reservation};
 use tokio::sync::watch;
 
 use self::demand::{Demand, Puts};
@@ -157,6 +159,27 @@ impl Budgets {
         ledger.tenant(&tenant).in_flight += amounts;
         Ok(Some(Box::new(InFlight { ledger: Arc::clone(&self.ledger), tenant, amounts })))
     }
+
+    /// Decides whether `txn` passes although the disks are full.
+    fn admit_upkeep_at(
+        &self,
+        txn: &Txn,
+        latest: &dyn Fn(&Key) -> Option<Record>,
+        shortage: DiskShortage,
+        now: Instant,
+    ) -> bool {
+        let puts = Puts::all(txn);
+        let demand = Demand::compute(txn, &puts, Amounts::default(), latest);
+        if !upkeep::is_upkeep(&puts, &demand) {
+            return false;
+        }
+
+        let is_counted = *self.is_counted.borrow();
+        let mut ledger = self.ledger.lock();
+        let Some(tenant) = puts.tenant(&ledger) else { return ledger.own_upkeep.admit(&demand, None, shortage, now) };
+        let account = ledger.tenant(&tenant);
+        account.upkeep.admit(&demand, is_counted.then_some(account.used), shortage, now)
+    }
 }
 
 fn writes_tenant(txn: &Txn, tenant: &str) -> bool {
@@ -209,6 +232,10 @@ impl Meter for Budgets {
 
     fn admit(&self, txn: &Txn, latest: &dyn Fn(&Key) -> Option<Record>) -> Result<Option<Reservation>, OverBudget> {
         self.admit_at(txn, latest, Instant::now())
+    }
+
+    fn admit_upkeep(&self, txn: &Txn, latest: &dyn Fn(&Key) -> Option<Record>, shortage: DiskShortage) -> bool {
+        self.admit_upkeep_at(txn, latest, shortage, Instant::now())
     }
 
     fn find_tenant(&self, cluster: &str) -> Option<Arc<str>> {

@@ -96,17 +96,22 @@ impl Overdraft {
     ///
     /// The baseline is at least `allowed`, the budget's bytes. `live` is the size of the tenant's objects without their
     /// history.
-    fn baseline(&mut self, allowed: i64, live: i64) -> i64 {
+    pub(super) fn baseline(&mut self, allowed: i64, live: i64) -> i64 {
         let lowest = self.baseline.unwrap_or(live).min(live);
         *self.baseline.insert(lowest.max(allowed))
     }
 
     /// Takes all of `draws` from their reserves, or nothing. A reserve that is not yet spent allows a draw even if that
-    /// is larger than what is left.
+    /// is larger than what is left. `capacity` returns the size of a reserve.
     ///
     /// # Errors
     /// A reserve is spent. The error is the number of seconds until it has room again.
-    fn draw(&mut self, draws: &[(Reserve, i64)], baseline: i64, now: Instant) -> Result<(), u32> {
+    pub(super) fn draw(
+        &mut self,
+        draws: &[(Reserve, i64)],
+        capacity: impl Fn(Reserve) -> i64,
+        now: Instant,
+    ) -> Result<(), u32> {
         let refill = Duration::from_secs(REFILL_SECS.unsigned_abs());
         let mut full_at = self.full_at;
 
@@ -115,7 +120,7 @@ impl Overdraft {
             if let Some(wait) = (from - now).checked_sub(refill) {
                 return Err(u32::try_from(wait.as_secs() + 1).unwrap_or(u32::MAX));
             }
-            let micros = bytes.saturating_mul(REFILL_SECS * 1_000_000) / reserve.capacity(baseline);
+            let micros = bytes.saturating_mul(REFILL_SECS * 1_000_000) / capacity(*reserve);
             full_at[*reserve as usize] = Some(from + Duration::from_micros(micros.unsigned_abs()));
         }
 
@@ -227,7 +232,8 @@ impl TenantAccount {
         // has room for their bytes.
         let draws = Reserve::ALL.into_iter().zip(demand.draws);
         let draws = draws.filter(|(reserve, bytes)| *bytes > 0 && (shortage.is_some() || *reserve == Reserve::Reports));
-        self.overdraft.draw(&draws.collect::<Vec<_>>(), baseline, now).map_err(|retry_after_secs| BudgetRefusal {
+        let capacity = |reserve: Reserve| reserve.capacity(baseline);
+        self.overdraft.draw(&draws.collect::<Vec<_>>(), capacity, now).map_err(|retry_after_secs| BudgetRefusal {
             limit: Limit::Bytes,
             cause: RefusalCause::History { retry_after_secs },
             requested: demand.draws.iter().sum(),

@@ -4,6 +4,8 @@
 //! replaced versions of objects, until they are compacted. A *reserve* is a token bucket of bytes that lets one class
 //! of writes go on beyond the budget.
 
+mod full_disk;
+
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
@@ -89,12 +91,19 @@ impl Model {
         self.budgets.apply(&Event { revision, txn_end: revision, key, kind, record, previous });
     }
 
-    fn admit(&self, ops: &[Op]) -> Result<Option<Reservation>, OverBudget> {
+    fn plan(&self, ops: &[Op]) -> Txn {
         let keys = ops.iter().map(|op| Key::from_bytes(op.key().to_vec().into()).expect("a key"));
         let compare =
             |key: Key| if self.latest.contains_key(&key) { Compare::exists(&key) } else { Compare::absent(&key) };
-        let latest = |key: &Key| self.latest.get(key).map(|record| Record::clone(record));
-        self.budgets.admit_at(&Txn::new(keys.map(compare).collect(), ops.to_vec()), &latest, self.now)
+        Txn::new(keys.map(compare).collect(), ops.to_vec())
+    }
+
+    fn read(&self, key: &Key) -> Option<Record> {
+        self.latest.get(key).map(|record| Record::clone(record))
+    }
+
+    fn admit(&self, ops: &[Op]) -> Result<Option<Reservation>, OverBudget> {
+        self.budgets.admit_at(&self.plan(ops), &|key| self.read(key), self.now)
     }
 
     fn commit(&mut self, ops: &[Op]) -> Result<(), OverBudget> {

@@ -16,7 +16,7 @@ use quilt_kube_api::store::directory::{self, Cluster, DELETED_CLUSTERS};
 use quilt_kube_api::store::tenant_range;
 use quilt_proto::leader_service::{Done, DropClusterRequest};
 use quilt_proto::{ClusterId, Op, Revision, Txn};
-use quilt_raft::{Decision, Replica, Room, View, until_next_check};
+use quilt_raft::{Decision, Replica, View, until_next_check};
 use tokio::time::Instant;
 
 use super::clusters::plan_deletion;
@@ -28,7 +28,7 @@ use crate::response::refuse;
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 const DROP_INTERVAL: Duration = Duration::from_secs(10);
 const DEADLINE: Duration = Duration::from_secs(10);
-/// When a disk is nearly full, kept clusters are deleted for good until they have at most this many bytes together.
+/// When no majority has room on its disks, kept clusters are deleted for good until they have at most this many bytes together.
 /// Dropping the rest would free too little to help.
 const FULL_DISK_BYTES_MAX: i64 = 16 << 20;
 
@@ -55,8 +55,7 @@ async fn keep_dropping(api: &Api) {
     loop {
         tokio::time::sleep(DROP_INTERVAL).await;
 
-        let members = api.replica.status().members;
-        let is_full = members.iter().any(|member| member.voter && member.disk_room > Some(Room::Enough));
+        let is_full = api.replica.status().refuses_writes;
         let shrunk = if is_full { shrink_kept(api, FULL_DISK_BYTES_MAX).await } else { Ok(()) };
 
         let dropped = finish_drops(&api.replica, &api.replica.own_view()).await;

@@ -1,0 +1,83 @@
+//! [`Upkeep`]: decides which writes of a tenant pass while no majority of the replicas has room on its disks.
+//!
+//! Whatever frees space or takes something out of service changes objects that exist: it marks them for deletion,
+//! removes a finalizer, lowers a number or reports a status. So the rule names no kind, field or writer. A transaction
+//! is *upkeep* if it leaves no more objects than there were, and makes none much larger.
+//!
+//! Upkeep is bounded like the writes of a tenant at its budget: each [`Reserve`] limits a rate, and the objects may grow
+//! up to a ceiling. Both are shares of what is left on the disk, so they shrink as the disk fills.
+
+use std::time::Instant;
+
+use quilt_raft::DiskShortage;
+
+use super::demand::{Demand, Puts, SMALL_BYTES};
+use super::ledger::Amounts;
+use super::rules::{Overdraft, Reserve};
+
+/// What is left on the disk, divided by this number, is a tenant's *share*: the size of each of its reserves. With all
+/// of them together, a tenant writes an eighth of what is left in five minutes.
+const SHARES_OF_DISK: u64 = 256;
+pub(super) const SHARE_BYTES_MIN: i64 = 256 << 10;
+/// Heartbeats come from every node all the time, and a node whose heartbeats are refused loses its Pods.
+const HEARTBEAT_SHARES: i64 = 4;
+/// The most that upkeep adds to an object. The last status of a Pod may have 12 KiB of termination messages.
+const GROWTH_BYTES_MAX: i64 = 32 << 10;
+
+/// Whether a transaction is upkeep.
+pub(super) fn is_upkeep(puts: &Puts<'_>, demand: &Demand) -> bool {
+    // The demand does not count Events about the budget as objects.
+    let adds_objects = demand.growth.objects > 0 || demand.draws[Reserve::Reports as usize] > 0;
+    // Keeping a cluster for an undelete replaces its records, but frees nothing, and a full disk would end it early.
+    let keeps_deleted = demand.adds_data && puts.are_in_tenant_range();
+    let growth_max = GROWTH_BYTES_MAX.saturating_mul(i64::try_from(puts.count()).unwrap_or(i64::MAX));
+
+    !adds_objects && !keeps_deleted && demand.growth.live <= growth_max
+}
+
+/// How much upkeep a tenant has had, which only the leader keeps.
+#[derive(Debug, Default)]
+pub(super) struct Upkeep {
+    overdraft: Overdraft,
+    /// The shortage that the baseline of `overdraft` belongs to.
+    episode: u64,
+}
+
+impl Upkeep {
+    /// Admits or refuses upkeep, and draws on the reserves. `used` is what the tenant stores, if that is known.
+    pub(super) fn admit(
+        &mut self,
+        demand: &Demand,
+        used: Option<Amounts>,
+        shortage: DiskShortage,
+        now: Instant,
+    ) -> bool {
+        if self.episode != shortage.episode {
+            self.episode = shortage.episode;
+            self.overdraft.forget_baseline();
+        }
+
+        let share = i64::try_from(shortage.left_bytes / SHARES_OF_DISK).unwrap_or(i64::MAX).max(SHARE_BYTES_MIN);
+        if used.is_some_and(|used| self.exceeds_ceiling(demand, used, share)) {
+            return false;
+        }
+
+        // A budget lets a deletion begin for free. Here its bytes count: they are a further copy of the object.
+        let mut draws = demand.draws;
+        draws[Reserve::Deletions as usize] += demand.written_bytes - demand.draws.iter().sum::<i64>();
+
+        let draws: Vec<_> = Reserve::ALL.into_iter().zip(draws).filter(|(_, bytes)| *bytes > 0).collect();
+        let capacity = |reserve| if reserve == Reserve::Heartbeats { share * HEARTBEAT_SHARES } else { share };
+        self.overdraft.draw(&draws, capacity, now).is_ok()
+    }
+
+    /// Whether the tenant's objects would have grown too much since the shortage began. Plain data has a lower ceiling,
+    /// so that room is left for the status of every Pod.
+    fn exceeds_ceiling(&mut self, demand: &Demand, used: Amounts, share: i64) -> bool {
+        let grown = used.live - self.overdraft.baseline(0, used.live);
+        let is_data = demand.adds_data || demand.draws[Reserve::Other as usize] > 0;
+        let allowed = if is_data { share } else { 2 * share + used.pods * SMALL_BYTES };
+
+        demand.growth.live > 0 && grown + demand.growth.live > allowed
+    }
+}
