@@ -332,6 +332,10 @@ impl FaultInjector {
         node.start(&self.sim);
         let joined = run_on(&host, join(replica.clone(), Arc::clone(&node))).await;
         self.sim.checker.note(&format!("join {}, full: {is_full}: {joined:?}", node.id));
+        // Such a voter would step aside, so the others would serve, and only miss it at the next failure.
+        if is_full && joined == Some(Ok(())) && self.sim.injects_faults() {
+            self.sim.checker.fail("a replica with a full disk gets no vote", format!("replica {} votes", node.id));
+        }
 
         sleep(ms(2_000)).await;
         majority::check(&self.sim).await;
