@@ -42,7 +42,7 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "chaos",
         budget: 305,
-        tests: &[(CLUSTER, "chaos::* failover::* oracle::*")],
+        tests: &[(CLUSTER, "chaos::* failover::* oracle::* power_cut::*")],
         paths: "proto/* raft/* storage/* cluster-tests/shim/* cluster-tests/src/chaos* cluster-tests/src/fault* \
             cluster-tests/src/history/* cluster-tests/src/oracle/* cluster-tests/src/proxy* cluster-tests/src/validator/* \
             cluster-tests/src/workload/*",
