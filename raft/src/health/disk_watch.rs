@@ -68,8 +68,8 @@ impl DiskWatch {
         }
     }
 
-    /// Records the room on the other voters' disks, since every voter has to store what the leader accepts. A voter
-    /// that does not answer limits nothing.
+    /// Records the room on the other voters' disks, which may limit what the leader accepts. A voter that does not
+    /// answer limits nothing.
     fn note_other_disks(&self) {
         let voters: Vec<u64> = self.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
         let reports = voters.into_iter().filter_map(|id| self.peers.fresh_report(id));

@@ -133,7 +133,7 @@ pub(crate) fn decide(reports: &Reports) -> Decision {
         return Decision::StepDown(obstacle);
     }
 
-    let able = others.iter().filter(|voter| voter.follows && voter.reaches_majority() && voter.room <= own.room);
+    let able = others.iter().filter(|voter| voter.follows && voter.reaches_majority());
     let better = able.filter_map(|voter| Some((voter, find_reason(reports, voter)?)));
     match better.min_by_key(|(voter, _)| voter.rank()) {
         Some((voter, reason)) => Decision::HandOver { to: voter.id, reason },

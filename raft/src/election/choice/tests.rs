@@ -66,10 +66,14 @@ fn a_leader_with_a_flaw_hands_over_only_to_a_voter_without_it() {
 }
 
 #[test]
-fn no_leader_hands_over_to_a_voter_with_less_room() {
-    for own in [CUT_OFF, SLOW, LOADING, BADLY_LINKED] {
-        assert_eq!(find_successor(own, &[Voter { room: Room::Low, ..fit(2) }]), None, "{own:?}");
+fn only_a_leader_without_a_majority_hands_over_to_a_voter_with_less_room() {
+    let low = Voter { id: 2, ..LOW };
+    for own in [SLOW, LOADING, BADLY_LINKED] {
+        assert_eq!(find_successor(own, &[low]), None, "{own:?}");
     }
+
+    assert_eq!(find_successor(CUT_OFF, &[low]), Some(2));
+    assert_eq!(find_successor(CUT_OFF, &[low, Voter { id: 3, ..SLOW }]), Some(3), "one with room goes first");
 }
 
 #[test]
