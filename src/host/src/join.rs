@@ -61,7 +61,7 @@ impl Joining {
             Failure::Usage(format!("no valid replica token in '{}': {why}", self.token_file.display()))
         })?;
 
-        files::private_dir(&self.data_dir)?;
+        let _only_writer = files::lock_for_keys(&self.data_dir)?;
         let serving_key = read_or_create_key(&paths.serving().1)?;
         let peer_key = read_or_create_key(&paths.peer().1)?;
         let request = JoinRequest {

@@ -93,6 +93,14 @@ pub fn private_dir(path: &Path) -> anyhow::Result<()> {
     quilt_durable::durable_directory(path).with_context(|| format!("cannot create directory '{}'", path.display()))
 }
 
+/// Creates a data directory, and waits until no other process writes the keys of a new replica into it. That lasts until
+/// the result is dropped.
+pub fn lock_for_keys(data_dir: &Path) -> anyhow::Result<fs::File> {
+    private_dir(data_dir)?;
+    let locked = fs::File::open(data_dir).and_then(|directory| directory.lock().map(|()| directory));
+    locked.with_context(|| format!("cannot lock '{}'", data_dir.display()))
+}
+
 /// Writes a file atomically with mode 0600, durable when it returns.
 pub fn write_private(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     write(path, content, PRIVATE)

@@ -140,7 +140,7 @@ pub(super) async fn serve(options: &Options, runtimes: Runtimes<'_>, limits: Con
 /// Reads the replica's identity (its certificates and keys) from the data directory. A new single replica creates the
 /// identity first.
 fn load_identity(options: &Options) -> anyhow::Result<ReplicaIdentity> {
-    files::private_dir(&options.data_dir)?;
+    let _only_writer = files::lock_for_keys(&options.data_dir)?;
     let paths = ReplicaFiles::new(&options.data_dir);
     if !paths.bootstrap().exists() {
         if options.members.len() > 1 {
