@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -169,6 +170,7 @@ impl Connections {
         let connection = Connection {
             all: Arc::clone(self),
             closer: Arc::default(),
+            written_bytes: Arc::default(),
             activity: Mutex::new(Activity {
                 requests: 0,
                 served: 0,
@@ -208,6 +210,7 @@ pub(crate) enum CloseReason {
 pub(crate) struct Connection {
     all: Arc<Connections>,
     closer: Arc<Notify>,
+    written_bytes: Arc<AtomicU64>,
     activity: Mutex<Activity>,
     permit: Arc<OwnedSemaphorePermit>,
 }
@@ -256,7 +259,12 @@ impl Connection {
     /// Creates the handle with which the API closes the connection when its client has stopped reading.
     pub(crate) fn create_closer(&self) -> Disconnect {
         let closer = Arc::clone(&self.closer);
-        Disconnect(Arc::new(move || closer.notify_one()))
+        Disconnect { close: Arc::new(move || closer.notify_one()), written_bytes: Arc::clone(&self.written_bytes) }
+    }
+
+    /// Notes that the client has taken `bytes`, which shows that it is still reading.
+    pub(crate) fn count_written(&self, bytes: usize) {
+        self.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Counts the connection against `holder`, which protects it from being closed as idle.

@@ -97,7 +97,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeaderLimit<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HeaderLimit<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(self.stream.get_mut()).poll_write(context, bytes)
+        let written = ready!(Pin::new(self.stream.get_mut()).poll_write(context, bytes))?;
+        self.connection.count_written(written);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -113,7 +115,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HeaderLimit<S> {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(self.stream.get_mut()).poll_write_vectored(context, parts)
+        let written = ready!(Pin::new(self.stream.get_mut()).poll_write_vectored(context, parts))?;
+        self.connection.count_written(written);
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -267,24 +267,34 @@ async fn watches_leave_some_open_requests_to_others() {
 }
 
 #[tokio::test]
-async fn only_overdue_connections_of_large_holders_are_closed() {
+async fn only_stalled_connections_of_large_holders_are_closed() {
     let gate = open_gate();
     let closed = Arc::new(Mutex::new(Vec::new()));
-    let send = |tenant: &'static str, bytes| {
+    // `read` is what the client reads of other responses on its connection.
+    let send = |name: &'static str, tenant: &str, bytes, read: u64| {
         let closed = Arc::clone(&closed);
-        let connection = Disconnect(Arc::new(move || closed.lock().push(tenant)));
+        let connection =
+            Disconnect { close: Arc::new(move || closed.lock().push(name)), written_bytes: Arc::default() };
+        let written_bytes = Arc::clone(&connection.written_bytes);
         let claim = gate.responses.begin_claim(&Holder::tenant(tenant));
-        UnreadChunks::follow(&gate.unread, vec![0; bytes].into(), claim, Some(connection))
+        let chunk = UnreadChunks::follow(&gate.unread, vec![0; bytes].into(), claim, Some(connection));
+        written_bytes.store(read, Ordering::Relaxed);
+        chunk
     };
     let start = Instant::now();
-    let _unread = [send("rude", 10 * MIB), send("quiet", MIB)];
-    drop(send("rude", MIB));
+    let _unread =
+        [send("stopped", "rude", MIB, 0), send("busy", "rude", 10 * MIB, 1 << 30), send("small", "quiet", MIB, 0)];
+    drop(send("done", "rude", MIB, 0));
+    let sent = Instant::now();
 
     gate.unread.lock().close_stalled(&gate.responses, start);
     assert!(closed.lock().is_empty());
 
-    gate.unread.lock().close_stalled(&gate.responses, Instant::now() + Duration::from_secs(111));
-    assert_eq!(*closed.lock(), ["rude"]);
+    gate.unread.lock().close_stalled(&gate.responses, sent + Duration::from_secs(4));
+    assert_eq!(*closed.lock(), ["stopped"]);
+
+    gate.unread.lock().close_stalled(&gate.responses, sent + Duration::from_secs(111));
+    assert_eq!(*closed.lock(), ["stopped", "busy"]);
 }
 
 #[tokio::test]

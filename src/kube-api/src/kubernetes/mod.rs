@@ -279,7 +279,9 @@ async fn receive_and_run(
 
     let body = if reads { Bytes::new() } else { request.read_body(body).await? };
     request.credentials.audit_event().received(&body);
-    if matches!(verb, "list" | "watch") {
+    // A list that waits for a conversion webhook takes no further seats, or a slow webhook would stop all long lists of
+    // its sender. The pool of webhook calls bounds such lists.
+    if matches!(verb, "list" | "watch") && !request.kind.has_webhook() {
         request.place = permit.place().cloned().map(Box::new);
     }
     let seat = permit.begin_with_body(body.len()).await?;

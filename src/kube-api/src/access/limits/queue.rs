@@ -191,11 +191,16 @@ impl QueuePlace {
         until: Instant,
     ) -> Result<Claim, Problem> {
         let Line { pool, holder, waiting_max } = line;
-        if let Precedence::New { now } = precedence {
-            let waiting = pool.count_waiting(holder);
-            if waiting >= waiting_max || (waiting > 0 && pool.is_too_slow(holder, now, self.patience)) {
-                return Err(self.refuse());
+        let waiting = pool.count_waiting(holder);
+        let is_refused = match precedence {
+            Precedence::New { now } => {
+                waiting >= waiting_max || (waiting > 0 && pool.is_too_slow(holder, now, self.patience))
             }
+            // Any client can claim that its list has begun, by sending a `continue` token.
+            Precedence::Begun => waiting >= 2 * waiting_max,
+        };
+        if is_refused {
+            return Err(self.refuse());
         }
 
         let mut taking = pin!(pool.take_in_order(holder, seats, precedence));
@@ -320,6 +325,19 @@ pub(super) mod tests {
         assert!((&mut next).now_or_never().is_none());
         drop(working);
         assert!(next.await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn the_queue_of_lists_that_have_begun_is_bounded_too() {
+        let queue = open();
+        let list = place(&queue, "t", Some(1), Class::List);
+        let _working = fill(&list, 0);
+        let go_on = |_| list.take_list_seats(Precedence::Begun, Instant::now() + LONG).boxed();
+        let mut waiting = Vec::from_iter((0..300).map(go_on));
+
+        let refused = waiting.iter_mut().filter_map(FutureExt::now_or_never).filter(Result::is_err);
+
+        assert_eq!(refused.count(), 100);
     }
 
     #[tokio::test]
