@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
-use quilt_proto::{ReplicaId, Txn, op};
+use quilt_proto::{Put, ReplicaId, Txn, op};
 
 use crate::base::host::until_next_check;
 use crate::base::types::TypeConfig;
@@ -39,6 +39,9 @@ pub const DISK_RESERVE_BYTES: u64 = 1 << 30;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// After this many intervals, a write shows in the leader's measurements of all disks.
 const INTERVALS_UNSEEN: usize = 4;
+/// For this many intervals the disk counts as full after a snapshot did not fit, unless it gets the room for that. The
+/// leader offers the snapshot again sooner.
+const SNAPSHOT_REFUSED_INTERVALS: usize = 90;
 /// The copies of a write on the disk before the Raft log is purged: in RocksDB's write-ahead log, in the stored Raft
 /// log and in the state.
 const COPIES: u64 = 3;
@@ -93,7 +96,9 @@ impl Room {
             Self::Low => {
                 Some(format!("the disk of replica {id} is nearly full: new objects need a majority with room"))
             }
-            Self::Out => Some(format!("the disk of replica {id} is full: it serves only if no majority has room")),
+            Self::Out => Some(format!(
+                "the disk of replica {id} is full: it serves only if no majority has room; make room, or replace it"
+            )),
         }
     }
 }
@@ -162,6 +167,8 @@ struct Disks {
     /// For how many more intervals the disk counts as full, because entries or a snapshot did not fit. The leader keeps
     /// offering them, so this lasts until they do.
     overrun_intervals: usize,
+    /// The size of the snapshot that did not fit.
+    refused_snapshot_bytes: Option<u64>,
     /// See [`DiskShortage::episode`].
     episode: u64,
 }
@@ -253,13 +260,7 @@ impl Space {
 
     /// Accepts a transaction and counts it, or names the limit that forbids it.
     pub(crate) fn admits(&self, txn: &Txn) -> Result<(), &'static str> {
-        let puts = || {
-            txn.ops.iter().filter_map(|op| match &op.kind {
-                Some(op::Kind::Put(put)) => Some(put),
-                _ => None,
-            })
-        };
-        let bytes: u64 = puts().map(|put| (put.key.len() + put.value.len() + put.sealed.len()) as u64).sum();
+        let bytes = count_put_bytes(txn);
         if bytes == 0 || txn.uses_reserve || shrinks_tenant_range(txn) {
             return Ok(());
         }
@@ -268,7 +269,7 @@ impl Space {
         let Measurement { room, spare_bytes } = disks.limit();
         let is_allowed = match room {
             Room::Enough => true,
-            Room::Low => puts().all(|put| only_updates(txn, &put.key)),
+            Room::Low => list_puts(txn).all(|put| only_updates(txn, &put.key)),
             Room::Out => false,
         };
 
@@ -280,6 +281,11 @@ impl Space {
         disks.accepted[0] += bytes;
         drop(disks);
         Ok(())
+    }
+
+    /// Counts a transaction that was accepted as upkeep.
+    pub(crate) fn note_upkeep(&self, txn: &Txn) {
+        self.disks.lock().accepted[0] += count_put_bytes(txn);
     }
 
     /// Describes the shortage for which [`Self::admits`] has refused a transaction.
@@ -321,9 +327,8 @@ impl Space {
     pub(crate) fn takes_snapshot(&self, bytes: u64) -> bool {
         let mut disks = self.disks.lock();
         let fits = bytes <= disks.bytes_above_floor();
-        if !fits {
-            disks.overrun_intervals = INTERVALS_UNSEEN;
-        }
+        disks.refused_snapshot_bytes = (!fits).then_some(bytes);
+        disks.overrun_intervals = if fits { 0 } else { SNAPSHOT_REFUSED_INTERVALS };
         fits
     }
 
@@ -350,7 +355,11 @@ impl Space {
         let mut disks = self.disks.lock();
         disks.accepted.rotate_right(1);
         disks.accepted[0] = 0;
-        disks.overrun_intervals = disks.overrun_intervals.saturating_sub(1);
+
+        let above_floor = disks.bytes_above_floor();
+        let fits_now = disks.refused_snapshot_bytes.take_if(|bytes| *bytes <= above_floor).is_some();
+        disks.overrun_intervals = if fits_now { 0 } else { disks.overrun_intervals.saturating_sub(1) };
+
         if disks.limit().room == Room::Enough {
             disks.episode += 1;
         }
@@ -394,6 +403,17 @@ const fn floor(reserve: u64) -> u64 {
 /// The part of the reserve that only deletions, upkeep, flushes and compactions may use.
 const fn for_deletions(reserve: u64) -> u64 {
     reserve / 4 * 3
+}
+
+fn list_puts(txn: &Txn) -> impl Iterator<Item = &Put> {
+    txn.ops.iter().filter_map(|op| match &op.kind {
+        Some(op::Kind::Put(put)) => Some(put),
+        _ => None,
+    })
+}
+
+fn count_put_bytes(txn: &Txn) -> u64 {
+    list_puts(txn).map(|put| (put.key.len() + put.value.len() + put.sealed.len()) as u64).sum()
 }
 
 /// Whether most operations of a transaction delete keys of the tenant range, which holds the objects outside any

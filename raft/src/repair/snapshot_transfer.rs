@@ -57,11 +57,15 @@ const fn part(part: Part) -> SnapshotPart {
 
 /// Sends a snapshot. Returns the receiver's vote after it has installed the snapshot, or has refused it because of a
 /// higher vote.
-pub(crate) async fn send(
+///
+/// `keep_log` is called once the receiver has accepted the snapshot, and its result is held until the end. A peer that
+/// is down or has no room must not make the log grow.
+pub(crate) async fn send<Kept: Send>(
     connection: &Connection,
     vote: Vote,
     source: Arc<dyn SnapshotSource>,
     home: &Arc<dyn SnapshotHome>,
+    keep_log: impl Fn() -> Kept + Send + Sync,
 ) -> Result<Vote, SendError> {
     let (parts, outgoing) = mpsc::channel(CHUNKS_AHEAD);
     let header = SnapshotHeader { vote: Some(convert::vote_out(&vote)), manifest: source.manifest() };
@@ -72,10 +76,14 @@ pub(crate) async fn send(
     let mut progress = client.install(ReceiverStream::new(outgoing)).await?.into_inner();
     tracing::info!(to = connection.id, bytes = source.bytes(), "sending a snapshot");
 
+    let mut kept = None;
     while let Some(update) = progress.message().await? {
         connection.note_received();
         match update.progress {
-            Some(Progress::Wanted(wanted)) => send_files(&parts, &source, home, wanted).await?,
+            Some(Progress::Wanted(wanted)) => {
+                kept.get_or_insert_with(&keep_log);
+                send_files(&parts, &source, home, wanted).await?;
+            }
             Some(Progress::Vote(vote)) => return Ok(convert::vote_in(Some(vote))),
             Some(Progress::Failed(text)) => return Err(SendError::Refused(text)),
             None => return Err(SendError::Refused("this release does not know the answer".into())),

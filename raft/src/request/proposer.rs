@@ -242,10 +242,7 @@ impl Proposer {
             } else if queue.bytes + bytes > QUEUE_BYTES_MAX {
                 Some(QUEUE_BYTES)
             } else {
-                self.space
-                    .admits(&txn)
-                    .err()
-                    .filter(|_| !meter::admit_upkeep(&self.applied, &txn, self.space.shortage()))
+                self.find_room(&txn).err()
             };
             if let Some(limit) = limit {
                 let shed = shed.get_or_insert_default();
@@ -269,6 +266,17 @@ impl Proposer {
         drop(queue);
         self.wake.notify_one();
         Ok(shed)
+    }
+
+    /// Accepts a transaction for which the disks have room, or else as upkeep.
+    fn find_room(&self, txn: &Txn) -> Result<(), &'static str> {
+        let Err(limit) = self.space.admits(txn) else { return Ok(()) };
+        if !meter::admit_upkeep(&self.applied, txn, self.space.shortage()) {
+            return Err(limit);
+        }
+
+        self.space.note_upkeep(txn);
+        Ok(())
     }
 
     /// Accepts one of the leader's own commands. The returned channel yields `true` once the command is applied; if the

@@ -36,6 +36,10 @@ use crate::transport::connection::Connection;
 use crate::transport::promise::Promise;
 use crate::transport::{PeerError, Peers, convert};
 
+/// A replica that has stepped aside for its full disk is offered a snapshot only this often.
+const OFFER_WHILE_ASIDE_EVERY: Duration = Duration::from_secs(30);
+const ASIDE_CHECK: Duration = Duration::from_millis(500);
+
 /// Creates openraft's clients.
 pub(crate) struct Network {
     pub(crate) id: u64,
@@ -109,6 +113,14 @@ impl Client {
         self.peers
             .connect(self.target, &self.address)
             .ok_or_else(|| Unreachable::from_string(PeerError::Unknown(self.target)).into())
+    }
+
+    /// Waits until the peer reports that it is back, or until another offer of a snapshot is due.
+    async fn wait_while_aside(&self) {
+        let due = TypeConfig::now() + OFFER_WHILE_ASIDE_EVERY;
+        while TypeConfig::now() < due && self.peers.fresh_report(self.target).is_some_and(|report| report.is_aside()) {
+            TypeConfig::sleep(host::until_next_check(ASIDE_CHECK)).await;
+        }
     }
 
     /// Sends a request on the control connection.
@@ -315,9 +327,13 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let connection = self.connection()?;
         let timeout = option.hard_ttl();
         let covered = snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index);
-        let _sending = self.outgoing.begin(self.target, covered);
+        let keep_log = || self.outgoing.begin(self.target, covered);
 
-        let sending = TypeConfig::timeout(timeout, snapshot_transfer::send(&connection, vote, source, &self.snapshots));
+        let sending = async {
+            self.wait_while_aside().await;
+            let sending = snapshot_transfer::send(&connection, vote, source, &self.snapshots, keep_log);
+            TypeConfig::timeout(timeout, sending).await
+        };
         let cancel = std::pin::pin!(cancel);
         let sending = std::pin::pin!(sending);
         match futures::future::select(cancel, sending).await {

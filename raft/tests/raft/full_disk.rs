@@ -197,13 +197,12 @@ async fn a_snapshot_waits_until_it_fits() {
     }
     cluster.get(leader).admin().purge_log(0).await.expect("purged").expect("the log was not empty");
 
-    // The follower stays aside even when the leader has nobody else. By the time that the other one is silent for two
-    // seconds, the snapshot has been offered several times.
+    // Once the last report of the other follower has expired, the full one knows that it is needed. If it is aside
+    // after that, it has refused the snapshot.
     cluster.kill(other);
     let is_silent =
-        |status: &Status| status.members.iter().any(|it| it.id.0 == other && it.last_heard_ms > Some(2_000));
-    cluster.until(full, is_silent).await;
-    assert_eq!(cluster.get(full).contact(), Contact::Aside);
+        |status: &Status| status.members.iter().any(|it| it.id.0 == other && it.last_heard_ms > Some(3_600));
+    cluster.until(full, |status| is_silent(status) && status.contact == Contact::Aside).await;
     assert_eq!(cluster.get(full).status().applied_index, applied);
 
     cluster.leave_free(full, DISK_BYTES);

@@ -134,7 +134,7 @@ struct ContainerFlags {
     #[arg(long, value_name = "FILE")]
     resolv_conf: Option<PathBuf>,
     /// Thresholds at which pods are evicted; by default
-    /// `memory.available<100Mi,nodefs.available<5%,nodefs.inodesFree<5%`, and at least 1.5 GiB on the disk of a replica.
+    /// `memory.available<100Mi,nodefs.available<5%,nodefs.inodesFree<5%`, and at least 1.25 GiB on the disk of a replica.
     /// Empty for never.
     #[arg(long, value_name = "THRESHOLDS")]
     eviction_hard: Option<String>,

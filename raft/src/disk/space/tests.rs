@@ -190,14 +190,15 @@ fn a_flood_of_entries_leaves_the_floor() {
 fn a_disk_counts_as_full_while_a_snapshot_does_not_fit() {
     let follower = disk_with(2_000, Need::Dispensable);
     assert!(!follower.takes_snapshot(3_000 * MIB));
+    for _ in 0..60 {
+        follower.begin_interval();
+    }
     assert_eq!(read_report(&follower), Measurement { room: Room::Out, spare_bytes: NO_LIMIT });
 
     follower.measure(5_000 * MIB, 8_000 * MIB, DISK_RESERVE_BYTES);
-    assert!(follower.takes_snapshot(3_000 * MIB));
-    for _ in 0..INTERVALS_UNSEEN {
-        follower.begin_interval();
-    }
+    follower.begin_interval();
     assert_eq!(follower.room(), Room::Enough);
+    assert!(follower.takes_snapshot(3_000 * MIB));
 }
 
 #[test]

@@ -10,8 +10,8 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 
-/// One and a half times the free space that a replica needs to accept new objects.
-const FREE_BYTES_MIN: u64 = 3 << 29;
+/// A quarter more than the free space that a replica needs to accept new objects. Its own backups leave as much.
+const FREE_BYTES_MIN: u64 = 5 << 28;
 
 /// Tells the agents on this host that a replica uses a file system, until it is dropped.
 #[derive(Debug)]

@@ -151,8 +151,11 @@ pub fn find_weakness(status: &Status) -> Option<String> {
     }
 
     let voters: u64 = status.members.iter().map(|member| u64::from(member.voter)).sum();
-    if status.failures_tolerated < voters.saturating_sub(1) / 2 {
-        return Some("a voter does not answer, or its disk is nearly full".to_owned());
+    // A voter that is short of room does not count among the failures tolerated, but it is ready, and keeps the quorum.
+    let is_short = |member: &Member| member.other.get("disk_room").is_some_and(|room| room == "low" || room == "out");
+    let short: u64 = status.members.iter().map(|member| u64::from(member.voter && is_short(member))).sum();
+    if status.failures_tolerated + short < voters.saturating_sub(1) / 2 {
+        return Some("a voter does not answer".to_owned());
     }
 
     None

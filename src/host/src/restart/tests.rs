@@ -65,7 +65,7 @@ fn the_next_replica_waits_until_all_are_back() {
             Some("replica 3 runs quiltd 0.1.0, which is too old to run beside this release"),
         ),
         ("/leader", Value::Null, Some("no leader answers")),
-        ("/failures_tolerated", json!(0), Some("a voter does not answer, or its disk is nearly full")),
+        ("/failures_tolerated", json!(0), Some("a voter does not answer")),
         ("/members/2/last_contact_ms", json!(9_000), Some("replica 3 does not answer")),
         ("/members/2/about/restart/is_ready", json!(false), Some("replica 3 is not ready")),
         ("/loading_voters", json!([3]), Some("replica 3 is still loading its indexes")),
@@ -245,4 +245,13 @@ fn one_tenant_holds_up_no_other() {
         assert_eq!(steps.restarted, 20);
         assert_eq!(steps.skipped.len(), skipped);
     }
+}
+
+#[test]
+fn a_voter_that_serves_with_little_room_stops_no_restart() {
+    let mut status = status(None, &[("/failures_tolerated", json!(0))]);
+    assert!(super::plan::find_weakness(&status).is_some());
+
+    status.members[2].other.insert("disk_room".to_owned(), json!("low"));
+    assert_eq!(super::plan::find_weakness(&status), None);
 }

@@ -77,8 +77,8 @@ impl Monitor {
         for (name, text) in capacity {
             let total: Quantity = text.parse().unwrap_or(Quantity::ZERO);
             let thresholds = self.thresholds.iter().filter(|threshold| threshold.resource.name() == name);
-            let kept_free =
-                thresholds.map(|it| it.resource.quantity(it.minimum_of(total.value().unsigned_abs()))).max();
+            let amount = total.value().unsigned_abs();
+            let kept_free = thresholds.map(|it| it.resource.quantity(self.adapt(*it, amount).minimum_of(amount))).max();
 
             let mut rest = total;
             for amount in [kept_free, reserved.get(name).copied()].into_iter().flatten() {
@@ -112,14 +112,25 @@ impl Monitor {
         receiver
     }
 
+    /// Raises the default threshold for disk space if a replica uses the same disk, whose size is `total`.
+    fn adapt(&self, threshold: Threshold, total: u64) -> Threshold {
+        if self.is_default && threshold.resource == Resource::Disk {
+            return threshold.at_least(find_replica_bytes(&self.data_dir, total), total);
+        }
+        threshold
+    }
+
+    /// Whether the node would have enough of `resource` if it did not leave room for a replica.
+    fn suffices_for_pods(&self, resource: Resource) -> bool {
+        let Some((available, total)) = resource.read(&self.data_dir) else { return false };
+        self.thresholds.iter().filter(|it| it.resource == resource).all(|it| it.shortage(available, total).is_none())
+    }
+
     /// Returns the current shortages, the most urgent first.
     fn shortages(&self) -> Vec<Shortage> {
         let shortage = |threshold: &Threshold| {
             let (available, total) = threshold.resource.read(&self.data_dir)?;
-            if self.is_default && threshold.resource == Resource::Disk {
-                return threshold.at_least(find_replica_bytes(&self.data_dir, total), total).shortage(available, total);
-            }
-            threshold.shortage(available, total)
+            self.adapt(*threshold, total).shortage(available, total)
         };
         self.thresholds.iter().filter_map(shortage).collect()
     }
@@ -175,8 +186,10 @@ impl Monitor {
             return;
         }
 
-        let victim =
-            measured.pods.iter().min_by_key(|(state, used)| victims::rank(&state.pod(), used, shortage.resource));
+        // For the sake of a replica alone, no pod is evicted that would free next to nothing.
+        let is_for_replica = shortage.resource == Resource::Disk && self.suffices_for_pods(Resource::Disk);
+        let candidates = measured.pods.iter().filter(|(_, used)| !is_for_replica || used.is_worth_freeing());
+        let victim = candidates.min_by_key(|(state, used)| victims::rank(&state.pod(), used, shortage.resource));
         if let Some((state, used)) = victim {
             evict(state, victims::pressure_message(&state.pod(), used, shortage));
             let _slow = timeout(EVICTION_TIMEOUT, wait_until_released(state)).await;

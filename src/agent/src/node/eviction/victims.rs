@@ -24,6 +24,11 @@ pub(super) struct Consumption {
 }
 
 impl Consumption {
+    /// Whether this much disk space makes a difference to a replica on the same disk.
+    pub(super) fn is_worth_freeing(&self) -> bool {
+        self.total() >= 16 << 20
+    }
+
     fn total(&self) -> u64 {
         self.containers.values().chain(self.volumes.values()).sum::<u64>() + self.files
     }

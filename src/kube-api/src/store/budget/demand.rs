@@ -21,6 +21,8 @@ pub(super) const SMALL_BYTES: i64 = 4 << 10;
 const LEASE_BYTES_MAX: i64 = 2 << 10;
 /// The reason of the Events with which controllers report that the budget has refused a write.
 const REPORT_REASON: &[u8] = br#""reason":"BudgetExceeded""#;
+/// What the conditions of an object, its containers and its endpoints say while they are in service.
+const IN_SERVICE: [&str; 2] = [r#""status":"True""#, r#""ready":true"#];
 /// The resources of receipts: internal records that keep the answer to the request whose transaction writes them.
 const RECEIPTS: [&str; 3] = ["idempotency", "applies", "restores"];
 /// The resources of internal records without which a cluster cannot issue credentials. They are exempt from the budget,
@@ -109,6 +111,15 @@ impl<'a> Puts<'a> {
 
     pub(super) const fn count(&self) -> usize {
         self.0.len()
+    }
+
+    /// Whether a put says that something is no longer in service, such as a Pod, a Node or an endpoint.
+    pub(super) fn withdraws(&self, latest: &dyn Fn(&Key) -> Option<Record>) -> bool {
+        let count = |value: &[u8]| {
+            let text = String::from_utf8_lossy(value);
+            IN_SERVICE.iter().map(|mark| text.matches(mark).count()).sum::<usize>()
+        };
+        self.0.iter().any(|put| latest(&put.key).is_some_and(|previous| count(&put.put.value) < count(&previous.value)))
     }
 
     /// Whether the transaction writes records that belong to no cluster.

@@ -176,6 +176,8 @@ pub(super) struct Ledger {
     pub(super) tenants: HashMap<Arc<str>, TenantAccount>,
     /// The upkeep of the records that belong to no tenant.
     pub(super) own_upkeep: Upkeep,
+    /// The reserves that limit the upkeep of all tenants together.
+    pub(super) common_upkeep: Overdraft,
 }
 
 /// Returns the account with this id, and creates it if needed. Unlike `HashMap::entry`, it copies the id only for a new

@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use self::demand::{Demand, Puts};
 use self::ledger::{Amounts, Ledger};
 use self::rules::Limit;
+use self::upkeep::Chore;
 use crate::store::tenant_range;
 
 /// The least time between two log lines about one tenant.
@@ -174,11 +175,19 @@ impl Budgets {
             return false;
         }
 
+        let chore = Chore { demand, withdraws: puts.withdraws(latest), shortage };
         let is_counted = *self.is_counted.borrow();
         let mut ledger = self.ledger.lock();
-        let Some(tenant) = puts.tenant(&ledger) else { return ledger.own_upkeep.admit(&demand, None, shortage, now) };
-        let account = ledger.tenant(&tenant);
-        account.upkeep.admit(&demand, is_counted.then_some(account.used), shortage, now)
+        let has_room = match puts.tenant(&ledger) {
+            Some(tenant) => {
+                let account = ledger.tenant(&tenant);
+                account.upkeep.admit(&chore, is_counted.then_some(account.used), now)
+            }
+            None => ledger.own_upkeep.admit(&chore, None, now),
+        };
+
+        // The common reserves come last, so that the refused writes of one tenant do not spend them.
+        has_room && chore.draw_on_common(&mut ledger.common_upkeep, now)
     }
 }
 

@@ -5,7 +5,8 @@
 //! is *upkeep* if it leaves no more objects than there were, and makes none much larger.
 //!
 //! Upkeep is bounded like the writes of a tenant at its budget: each [`Reserve`] limits a rate, and the objects may grow
-//! up to a ceiling. Both are shares of what is left on the disk, so they shrink as the disk fills.
+//! up to a ceiling. Both are shares of what is left on the disk, so they shrink as the disk fills. A further set of
+//! reserves limits all tenants together.
 
 use std::time::Instant;
 
@@ -15,10 +16,12 @@ use super::demand::{Demand, Puts, SMALL_BYTES};
 use super::ledger::Amounts;
 use super::rules::{Overdraft, Reserve};
 
-/// What is left on the disk, divided by this number, is a tenant's *share*: the size of each of its reserves. With all
-/// of them together, a tenant writes an eighth of what is left in five minutes.
+/// What is left on the disk, divided by this number, is a tenant's *share*: the size of each of its reserves.
 const SHARES_OF_DISK: u64 = 256;
-pub(super) const SHARE_BYTES_MIN: i64 = 256 << 10;
+pub(super) const SHARE_BYTES_MIN: i64 = 128 << 10;
+/// All tenants together write as much as this many could. That is an eighth of what is left at once, and the disk gets
+/// three copies of it.
+const TENANTS_AT_ONCE: i64 = 4;
 /// Heartbeats come from every node all the time, and a node whose heartbeats are refused loses its Pods.
 const HEARTBEAT_SHARES: i64 = 4;
 /// The most that upkeep adds to an object. The last status of a Pod may have 12 KiB of termination messages.
@@ -35,40 +38,68 @@ pub(super) fn is_upkeep(puts: &Puts<'_>, demand: &Demand) -> bool {
     !adds_objects && !keeps_deleted && demand.growth.live <= growth_max
 }
 
+/// A transaction that is upkeep.
+pub(super) struct Chore {
+    pub(super) demand: Demand,
+    /// Whether it says that something is no longer ready.
+    pub(super) withdraws: bool,
+    pub(super) shortage: DiskShortage,
+}
+
+impl Chore {
+    fn share(&self) -> i64 {
+        i64::try_from(self.shortage.left_bytes / SHARES_OF_DISK).unwrap_or(i64::MAX).max(SHARE_BYTES_MIN)
+    }
+
+    /// Takes `draws` from reserves whose size is given by `share`. Returns whether they had room.
+    fn draw(reserves: &mut Overdraft, draws: [i64; Reserve::ALL.len()], share: i64, now: Instant) -> bool {
+        let draws: Vec<_> = Reserve::ALL.into_iter().zip(draws).filter(|(_, bytes)| *bytes > 0).collect();
+        let capacity = |reserve| if reserve == Reserve::Heartbeats { share * HEARTBEAT_SHARES } else { share };
+        reserves.draw(&draws, capacity, now).is_ok()
+    }
+
+    /// Draws on the reserves of all tenants. Returns whether they had room.
+    pub(super) fn draw_on_common(&self, reserves: &mut Overdraft, now: Instant) -> bool {
+        // The demand lets a deletion begin without a draw, so that no other write of the tenant can delay it. Here its
+        // bytes count: they are a further copy of the object.
+        let mut draws = self.demand.draws;
+        draws[Reserve::Deletions as usize] += self.demand.written_bytes - self.demand.draws.iter().sum::<i64>();
+        Self::draw(reserves, draws, self.share() * TENANTS_AT_ONCE, now)
+    }
+}
+
 /// How much upkeep a tenant has had, which only the leader keeps.
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     overdraft: Overdraft,
+    /// A second set of reserves for [`Chore::withdraws`], so that other changes of Pods or Nodes cannot keep a failed
+    /// one in service.
+    withdrawals: Overdraft,
     /// The shortage that the baseline of `overdraft` belongs to.
     episode: u64,
 }
 
 impl Upkeep {
-    /// Admits or refuses upkeep, and draws on the reserves. `used` is what the tenant stores, if that is known.
-    pub(super) fn admit(
-        &mut self,
-        demand: &Demand,
-        used: Option<Amounts>,
-        shortage: DiskShortage,
-        now: Instant,
-    ) -> bool {
+    /// Admits or refuses a chore, and draws on the reserves. `used` is what the tenant stores, if that is known.
+    pub(super) fn admit(&mut self, chore: &Chore, used: Option<Amounts>, now: Instant) -> bool {
+        let Chore { demand, withdraws, shortage } = chore;
         if self.episode != shortage.episode {
             self.episode = shortage.episode;
             self.overdraft.forget_baseline();
         }
 
-        let share = i64::try_from(shortage.left_bytes / SHARES_OF_DISK).unwrap_or(i64::MAX).max(SHARE_BYTES_MIN);
+        // The very last of a disk is for deletions, and for the kinds that say what is in service.
+        if shortage.left_bytes == 0 && demand.draws[Reserve::Other as usize] > 0 {
+            return false;
+        }
+
+        let share = chore.share();
         if used.is_some_and(|used| self.exceeds_ceiling(demand, used, share)) {
             return false;
         }
 
-        // A budget lets a deletion begin for free. Here its bytes count: they are a further copy of the object.
-        let mut draws = demand.draws;
-        draws[Reserve::Deletions as usize] += demand.written_bytes - demand.draws.iter().sum::<i64>();
-
-        let draws: Vec<_> = Reserve::ALL.into_iter().zip(draws).filter(|(_, bytes)| *bytes > 0).collect();
-        let capacity = |reserve| if reserve == Reserve::Heartbeats { share * HEARTBEAT_SHARES } else { share };
-        self.overdraft.draw(&draws, capacity, now).is_ok()
+        Chore::draw(&mut self.overdraft, demand.draws, share, now)
+            || *withdraws && Chore::draw(&mut self.withdrawals, demand.draws, share, now)
     }
 
     /// Whether the tenant's objects would have grown too much since the shortage began. Plain data has a lower ceiling,

@@ -16,7 +16,7 @@ use quilt_kube_api::store::directory::{self, Cluster, DELETED_CLUSTERS};
 use quilt_kube_api::store::tenant_range;
 use quilt_proto::leader_service::{Done, DropClusterRequest};
 use quilt_proto::{ClusterId, Op, Revision, Txn};
-use quilt_raft::{Decision, Replica, View, until_next_check};
+use quilt_raft::{Decision, Replica, Room, View, until_next_check};
 use tokio::time::Instant;
 
 use super::clusters::plan_deletion;
@@ -55,7 +55,11 @@ async fn keep_dropping(api: &Api) {
     loop {
         tokio::time::sleep(DROP_INTERVAL).await;
 
-        let is_full = api.replica.status().refuses_writes;
+        // Whether writes are refused does not decide this: they also are while one voter is full and another restarts.
+        let members = api.replica.status().members;
+        let voters = || members.iter().filter(|member| member.voter);
+        let is_full =
+            2 * voters().filter(|voter| voter.disk_room > Some(Room::Enough)).count() >= voters().count().max(1);
         let shrunk = if is_full { shrink_kept(api, FULL_DISK_BYTES_MAX).await } else { Ok(()) };
 
         let dropped = finish_drops(&api.replica, &api.replica.own_view()).await;

@@ -51,6 +51,6 @@ mod tests {
     fn the_reserve_is_above_both_thresholds() {
         let reserves_mib = [64 << 20, 16 << 30, 160 << 30].map(|total| find_reserve(total, 0) >> 20);
         assert_eq!(reserves_mib, [18, 2_304, 9_216]);
-        assert_eq!(find_reserve(4 << 30, 1_536 << 20) >> 20, 1_728);
+        assert_eq!(find_reserve(4 << 30, 1_280 << 20) >> 20, 1_440);
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::store::budget::upkeep::SHARE_BYTES_MIN;
 
 const SHORTAGE: DiskShortage = DiskShortage { left_bytes: 512 << 20, episode: 1 };
-const EXHAUSTED: DiskShortage = DiskShortage { left_bytes: 0, episode: 1 };
+const EXHAUSTED: DiskShortage = DiskShortage { left_bytes: 1, episode: 1 };
 /// An object for each reserve that updates draw on.
 const KINDS: [(&str, &str); 4] =
     [("", "pods"), ("coordination.k8s.io", "leases"), ("apps", "deployments"), ("example.com", "widgets")];
@@ -32,7 +32,7 @@ impl Model {
 }
 
 #[test]
-fn changes_of_what_exists_pass_even_without_any_room() {
+fn changes_of_what_exists_pass() {
     let pod = key("", "pods", "x");
     let widget = key("example.com", "widgets", "x");
     let receipt = put_record(&key("internal.quilt.sh", "idempotency", "new"), &object(100));
@@ -74,6 +74,55 @@ fn a_flood_stops_neither_other_kinds_of_upkeep_nor_other_tenants() {
     assert!(model.keep_up(&[put_record(&key("example.com", "widgets", "x"), &terminating(1_000))], SHORTAGE));
 }
 
+#[test]
+fn the_very_last_of_a_disk_is_not_for_plain_data() {
+    let mut model = Model::with_objects();
+    let floor = DiskShortage { left_bytes: 0, episode: 1 };
+    let passes =
+        KINDS.map(|(group, resource)| model.keep_up(&[put_record(&key(group, resource, "x"), &object(1_000))], floor));
+
+    assert_eq!(passes, [true, true, true, false]);
+    assert!(model.keep_up(&[put_record(&key("example.com", "widgets", "x"), &terminating(1_000))], floor));
+}
+
+#[test]
+fn floods_within_a_tenant_keep_no_pod_in_service() {
+    let mut model = Model::with_objects();
+    let failing = key("", "pods", "failing");
+    let with_readiness = |status| json!({"metadata": {}, "status": {"conditions": [{"status": status}]}});
+    model.apply(&put_record(&failing, &with_readiness("True")));
+    let held = put_record(&key("", "secrets", "held"), &terminating(1_000));
+    model.apply(&held);
+
+    for flood in [put_record(&key("", "pods", "x"), &object(1_000)), held] {
+        while model.keep_up(std::slice::from_ref(&flood), SHORTAGE) {}
+    }
+
+    assert!(!model.keep_up(&[put_record(&failing, &with_readiness("True"))], SHORTAGE));
+    assert!(model.keep_up(&[put_record(&failing, &with_readiness("False"))], SHORTAGE));
+    assert!(model.keep_up(&[put_record(&key("", "pods", "x"), &terminating(1_000))], SHORTAGE));
+}
+
+/// The disk gets three copies of each write, before a measurement shows any.
+#[test]
+fn many_tenants_at_once_leave_half_of_the_room() {
+    let mut model = Model::with_objects();
+    let mut written = 0;
+    for tenant in (0..40).map(|number| format!("t{number}")) {
+        model.apply(&put_record(&tenant_range_key("clusters", &tenant), &json!({"tenant_id": tenant})));
+        for (group, resource) in KINDS {
+            let write =
+                [put_record(&Key::new(&tenant, group, resource, "default", "x").expect("a key"), &object(1_800))];
+            model.apply(&write[0]);
+            while model.keep_up(&write, DiskShortage { left_bytes: 64 << 20, episode: 1 }) {
+                written += 1_800;
+            }
+        }
+    }
+
+    assert!(((4 << 20)..(32 << 20) / 3).contains(&written), "{written} bytes");
+}
+
 /// The history is kept for ten minutes while the disks are full.
 #[test]
 fn a_tenant_that_writes_all_it_can_leaves_most_of_the_room() {
@@ -104,7 +153,7 @@ fn marking_large_objects_for_deletion_is_paced() {
     }
 
     let marked = keys.iter().filter(|key| model.keep_up(&[put_record(key, &terminating(100_000))], SHORTAGE)).count();
-    assert_eq!(marked, 21);
+    assert_eq!(marked, 84);
 
     model.wait();
     assert!(model.keep_up(&[put_record(&keys[99], &terminating(100_000))], SHORTAGE));
