@@ -120,8 +120,12 @@ impl Monitor {
         threshold
     }
 
-    /// Whether the node would have enough of `resource` if it did not leave room for a replica.
-    fn suffices_for_pods(&self, resource: Resource) -> bool {
+    /// Whether a shortage of `resource` exists only because the node leaves room for a replica.
+    fn is_for_replica(&self, resource: Resource) -> bool {
+        if resource != Resource::Disk {
+            return false;
+        }
+
         let Some((available, total)) = resource.read(&self.data_dir) else { return false };
         self.thresholds.iter().filter(|it| it.resource == resource).all(|it| it.shortage(available, total).is_none())
     }
@@ -132,7 +136,11 @@ impl Monitor {
             let (available, total) = threshold.resource.read(&self.data_dir)?;
             self.adapt(*threshold, total).shortage(available, total)
         };
-        self.thresholds.iter().filter_map(shortage).collect()
+        let mut shortages: Vec<Shortage> = self.thresholds.iter().filter_map(shortage).collect();
+
+        // A shortage for the replica alone may last, and must not hide the others.
+        shortages.sort_by_cached_key(|shortage| self.is_for_replica(shortage.resource));
+        shortages
     }
 
     async fn watch_pressure(&self, pods: &Pods, mut conditions: Conditions, health: &watch::Sender<Health>) {
@@ -187,7 +195,7 @@ impl Monitor {
         }
 
         // For the sake of a replica alone, no pod is evicted that would free next to nothing.
-        let is_for_replica = shortage.resource == Resource::Disk && self.suffices_for_pods(Resource::Disk);
+        let is_for_replica = self.is_for_replica(shortage.resource);
         let candidates = measured.pods.iter().filter(|(_, used)| !is_for_replica || used.is_worth_freeing());
         let victim = candidates.min_by_key(|(state, used)| victims::rank(&state.pod(), used, shortage.resource));
         if let Some((state, used)) = victim {
