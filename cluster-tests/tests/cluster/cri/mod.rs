@@ -11,6 +11,7 @@ mod devices;
 mod extensions;
 mod faults;
 mod features;
+mod full_disk;
 mod images;
 mod isolation;
 mod life;
@@ -152,4 +153,11 @@ async fn faults_of_a_node_harm_no_pod_and_are_reported() -> Result<()> {
 async fn images_are_pulled_and_imported() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, &images::prepare(&hosts).await?, images::check(&hosts)).await
+}
+
+#[tokio::test]
+#[ignore = "takes a minute; needs root, nodes"]
+async fn full_disks_stop_no_write_in_the_long_form() -> Result<()> {
+    let hosts = boot().await?;
+    with_agents(&hosts, "", full_disk::check(&hosts)).await
 }
