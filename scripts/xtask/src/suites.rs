@@ -113,7 +113,7 @@ const SUITES: &[Suite] = &[
             CLUSTER,
             "backups::* certificates::* command_line::* damage::* endpoints::* floating_address::* health::* keys::* \
             membership::* monitoring::* one_address::* public_name::* recovery::* restart::* restore::* setup::* \
-            shared_names::* stored_data::* support::* time::*",
+            shared_names::* stored_data::* support::* time::* full_disk::*",
         )],
         paths: "proto/* raft/* storage/* src/cli/* src/host/* src/server/src/* src/quiltd/src/* \
             src/quiltd/monitoring/* src/quiltd/systemd/* cluster-tests/backups/* \
