@@ -7,6 +7,7 @@ use tokio::sync::Mutex;
 /// Each test needs all CPUs. nextest runs it alone, and this lock does so for `cargo test`.
 static ALONE: Mutex<()> = Mutex::const_new(());
 
+#[expect(clippy::print_stdout, reason = "the figures are what the long form is run for")]
 async fn run(kind: Kind, form: Form) -> Result<()> {
     let _alone = ALONE.lock().await;
     Box::pin(overload::run(kind, form, |report| println!("{report}"))).await
