@@ -4,6 +4,7 @@
 //! A [`Scenario`] first runs to its end, which records the steps of one host. It then runs again for each step. The
 //! host is held right after that step, and loses power, alone or together with all others. [`judge`] checks the rest.
 //! The gate tries a sample of the steps, and the long forms try all.
+#![expect(clippy::print_stderr, reason = "whoever runs a long form wants to see each cut")]
 
 mod disk;
 mod judge;
@@ -101,14 +102,17 @@ async fn cut_at_one_step(scenario: Scenario, pattern: &str, reach: Reach) -> Res
 
 async fn cut_at_every_step(scenario: Scenario) -> Result<()> {
     let mut campaign = Campaign::prepare(scenario).await?;
-    let reaches = if scenario.hosts() == 1 { &[Reach::All][..] } else { &[Reach::One, Reach::All] };
+    let reaches = if scenario.hosts() == 1 { &[Reach::All][..] } else { &[Reach::All, Reach::One] };
 
-    let mut cuts = 0;
+    // Repetitions of a step come last, because they find least.
+    let mut steps = campaign.steps.clone();
+    steps.sort_by_key(|step| step.repetition);
+
+    let cuts = steps.len() * reaches.len();
     let mut hits = 0;
-    for step in campaign.steps.clone() {
-        for reach in reaches {
-            cuts += 1;
-            hits += usize::from(campaign.cut(Some(&step), *reach, None).await?.contains(&step));
+    for reach in reaches {
+        for step in &steps {
+            hits += usize::from(campaign.cut(Some(step), *reach, None).await?.contains(step));
         }
     }
 

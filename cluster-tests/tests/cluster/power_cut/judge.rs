@@ -34,16 +34,16 @@ pub(super) async fn judge(scenario: Scenario, site: &mut Site) -> Result<()> {
     ensure!(has_new_epoch || !site.promises.is_restored, "the restore was taken back");
     check_backups(site).await?;
 
-    for host in site.all() {
-        if scenario.is_repair() && host == site.traced {
-            site.stop(&[host]).await?;
-            let checked = site.hosts[host].check_data()?;
-            ensure!(checked.status.success(), "the repair has left a problem: {checked:?}");
-        } else {
-            check_log(&site.hosts[host])?;
-        }
+    if !scenario.is_repair() {
+        return site.hosts.iter().try_for_each(|host| check_log(host, None));
     }
-    Ok(())
+
+    site.stop(&[site.traced]).await?;
+    let checked = site.traced_host().check_data()?;
+    ensure!(checked.status.success(), "the repair has left a problem: {checked:?}");
+
+    let about_the_repair = format!("replica {} has lost its log", site.traced + 1);
+    site.untraced().into_iter().try_for_each(|host| check_log(&site.hosts[host], Some(&about_the_repair)))
 }
 
 /// Runs `data check`, and repeats a restore that has not taken effect.
@@ -86,9 +86,10 @@ async fn check_backups(site: &Site) -> Result<()> {
     Ok(())
 }
 
-fn check_log(host: &Host) -> Result<()> {
+fn check_log(host: &Host, expected: Option<&str>) -> Result<()> {
     let log = host.process.output()?;
-    match log.lines().find(|line| COMPLAINTS.iter().any(|complaint| line.contains(complaint))) {
+    let mut lines = log.lines().filter(|line| expected.is_none_or(|expected| !line.contains(expected)));
+    match lines.find(|line| COMPLAINTS.iter().any(|complaint| line.contains(complaint))) {
         Some(line) => bail!("a replica complains of its disk: {line}"),
         None => Ok(()),
     }
