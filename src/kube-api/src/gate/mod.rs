@@ -49,6 +49,7 @@ pub use self::metrics::list_alarms;
 pub(crate) use self::metrics::register_metrics;
 pub use self::place::{Parsers, Place};
 use self::pools::{MEMORY, PAUSED, QUICK_WORKERS, REQUESTS, RESPONSES, WATCH_STATE, WORKERS};
+pub(crate) use self::response::LARGE_RESPONSE_BYTES;
 use self::response::Output;
 pub use self::unread::Disconnect;
 use self::unread::UnreadChunks;
@@ -126,6 +127,8 @@ struct Entry {
     header: Option<Claim>,
     /// The claim for the memory that a [`Lasting`] response keeps.
     memory: Option<Claim>,
+    /// The room that [`take_room`] has taken for the response.
+    room: Option<Claim>,
     connection: Option<ClientConnection>,
     disconnect: Option<Disconnect>,
 }
@@ -405,9 +408,13 @@ pub(crate) async fn wait_to_begin_stream(until: tokio::time::Instant) -> Result<
     if response::has_room(&allowance) { Ok(()) } else { wait_for_room(until).await.map(drop) }
 }
 
-/// Refuses the current request, before it renders a response of about `bytes`, if its tenant has no room for that.
-pub(crate) fn check_room(bytes: usize) -> Result<(), Full> {
-    Allowance::current().map_or(Ok(()), |allowance| response::check_room(&allowance, bytes))
+/// Waits for the room for a response of about `bytes`, which is above [`LARGE_RESPONSE_BYTES`]. The current request
+/// keeps that room for its response.
+pub(crate) async fn take_room(bytes: usize, until: tokio::time::Instant) -> Result<(), Full> {
+    match Allowance::current() {
+        Some(allowance) => response::take_room(allowance, bytes, until).await,
+        None => Ok(()),
+    }
 }
 
 /// Takes room for `bytes` that the response to the current request can do without. Returns `None` if its tenant has

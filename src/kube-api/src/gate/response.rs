@@ -32,8 +32,8 @@ const SHORT_BYTES: usize = 4 << 10;
 /// The room that a stream needs for its next chunk. It is more than a page of a list, so that streams leave some room
 /// to other requests.
 const ROOM_BYTES: usize = 4 << 20;
-/// A response above this size is *large*. It is refused before it is rendered if there is no room for it.
-const LARGE_BYTES: usize = 64 << 10;
+/// A response above this size is *large*. It takes its room before it is rendered.
+pub(crate) const LARGE_RESPONSE_BYTES: usize = 64 << 10;
 /// The room that large responses leave to smaller ones.
 const SPARE_BYTES: usize = 1 << 20;
 /// How often a request that waits for room looks for clients that have stopped reading.
@@ -69,35 +69,29 @@ pub(super) fn has_room(allowance: &Allowance) -> bool {
     pool.held_by(holder) < pool.spec().size.share / 2 || pool.has_room(holder, bytes)
 }
 
-/// Checks that there is room for a response of about `bytes`. Large responses also yield to the tenant's requests that
-/// wait for room, since a flood of them would otherwise stop its lists and watches.
-pub(super) fn check_room(allowance: &Allowance, bytes: usize) -> Result<(), Full> {
-    if bytes <= LARGE_BYTES {
-        return Ok(());
-    }
-
-    let pool = &allowance.gate.responses;
-    let holder = allowance.holder();
-    let holds_little = pool.held_by(&holder) < pool.spec().size.share / 2;
-    if holds_little || (pool.count_waiting(&holder) == 0 && pool.has_room(&holder, bytes + SPARE_BYTES)) {
-        return Ok(());
-    }
-
-    allowance.gate.close_stalled_connections();
-    Err(pool.refuse(&holder))
+/// Waits for the room for a large response of about `bytes`, and keeps it for that response.
+pub(super) async fn take_room(allowance: Arc<Allowance>, bytes: usize, until: Instant) -> Result<(), Full> {
+    let mut room = wait_for(&allowance, bytes + SPARE_BYTES, Precedence::UNTIMED, until).await?;
+    room.shrink_to(bytes);
+    allowance.usage.lock().entry.room = Some(room);
+    Ok(())
 }
 
 /// Waits for room in the pool of responses. The room stays claimed until the result is dropped, so that the waiting
 /// requests do not all go on at once.
 pub(super) async fn wait_for_room(allowance: Arc<Allowance>, until: Instant) -> Result<Claim, Full> {
-    let gate = &allowance.gate;
-    let holder = allowance.holder();
     let output = allowance.usage.lock().output;
     let (bytes, precedence) = match output {
         Output::Response => (1, Precedence::UNTIMED),
         Output::NewStream => (ROOM_BYTES, Precedence::UNTIMED),
         Output::NewChunk | Output::KeptChunk => (ROOM_BYTES, Precedence::Begun),
     };
+    wait_for(&allowance, bytes, precedence, until).await
+}
+
+async fn wait_for(allowance: &Allowance, bytes: usize, precedence: Precedence, until: Instant) -> Result<Claim, Full> {
+    let gate = &allowance.gate;
+    let holder = allowance.holder();
 
     let timeout = async {
         while Instant::now() < until {
@@ -151,9 +145,11 @@ fn count_body(request: &Allowance, body: Body, extensions: &Extensions) -> Resul
     let holder = usage.memory.holder().clone();
     let kept_bytes = length.unwrap_or_else(|| usage.bytes.saturating_sub(KEPT_BYTES_MIN));
 
-    let mut kept = gate.responses.begin_claim(&holder);
-    if kept_bytes > 0 && usage.effect == Effect::None {
-        kept.grow(kept_bytes.min(gate.responses.spec().size.common))?;
+    let mut kept = usage.entry.room.take().unwrap_or_else(|| gate.responses.begin_claim(&holder));
+    kept.shrink_to(kept_bytes);
+    let lacking = kept_bytes.min(gate.responses.spec().size.common).saturating_sub(kept.amount());
+    if lacking > 0 && usage.effect == Effect::None {
+        kept.grow(lacking)?;
     }
     kept.overdraw(kept_bytes - kept.amount());
 

@@ -244,17 +244,21 @@ async fn unread_responses_stay_within_their_pool_for_every_holder() {
 }
 
 #[tokio::test]
-async fn a_large_response_leaves_room_to_smaller_ones() {
+async fn a_large_response_waits_for_its_room_and_lets_smaller_ones_pass() {
     let gate = open_gate();
-    let _unread = gate.responses.try_take(&Holder::tenant("a"), RESPONSES.size.most() - MIB).expect("room");
-
-    let work = async {
-        assert!(check_room(MIB / 2).is_err());
-        assert!(check_room(MIB / 32).is_ok());
+    let mut unread = gate.responses.try_take(&Holder::tenant("a"), RESPONSES.size.most() - MIB).expect("room");
+    let mut large = serve(&gate, "a", async {
         assert!(take_spare_room(1).is_none());
-    };
+        take_room(MIB / 2, tokio::time::Instant::now() + PAUSE_MAX).await.expect("room");
+        vec![0_u8; MIB / 2]
+    });
+    assert!((&mut large).now_or_never().is_none());
+    assert_eq!(code(serve(&gate, "a", async { vec![0_u8; MIB / 32] }).await), 200);
 
-    assert_eq!(code(serve(&gate, "a", work).await), 200);
+    unread.shrink_to(unread.amount() - MIB / 2);
+
+    let _response = large.await.expect("served");
+    assert_eq!(gate.responses.measure().used, unread.amount() + MIB / 2);
 }
 
 #[tokio::test]

@@ -31,9 +31,14 @@ const BYTES_PER_SECOND: usize = 128 << 10;
 /// cannot keep out Leases and heartbeats.
 const SHORT_BYTES: u64 = 4 << 10;
 
+/// A body up to this length takes its room before it arrives. Announcing a length costs a client nothing, so the
+/// reservation ends after [`RESERVATION_LASTS`], and anonymous clients get none.
+const RESERVED_BYTES_MAX: usize = 3 << 20;
+const RESERVATION_LASTS: Duration = Duration::from_secs(5);
+
 pub(crate) const BODIES: PoolSpec = PoolSpec {
     name: "bodies",
-    holds: "the bytes that have arrived of request bodies above 4 KiB, and headers above 16 KiB",
+    holds: "request bodies above 4 KiB, and headers above 16 KiB",
     unit: Unit::Bytes,
     size: Size { total: 136 << 20, share: 8 << 20, common: 64 << 20, reserve: 8 << 20 },
     beyond: "429",
@@ -90,14 +95,15 @@ impl BodyReader {
             return Err(BodyError::TooLarge { bytes_max });
         }
 
-        // Without this check, many large bodies would arrive side by side, and all be refused halfway.
+        let expected = if announced > 0 { announced } else { bytes_max };
         let is_counted = body.size_hint().exact().is_none_or(|length| length > SHORT_BYTES);
-        if is_counted && announced > 0 && !self.pool.has_room(holder, announced) {
-            return Err(self.pool.refuse(holder).into());
+        let mut received = Received { bytes: Vec::new(), claim: self.pool.begin_claim(holder) };
+
+        // Without a reservation, any number of bodies would arrive side by side, and none of them in time.
+        if is_counted && (1..=RESERVED_BYTES_MAX).contains(&announced) && *holder != Holder::anonymous() {
+            received.claim.grow(announced)?;
         }
 
-        let expected = if announced > 0 { announced } else { bytes_max };
-        let mut received = Received { bytes: Vec::new(), claim: self.pool.begin_claim(holder) };
         let began = Instant::now();
         loop {
             let extra_time = Duration::from_secs((received.bytes.len() / BYTES_PER_SECOND) as u64);
@@ -112,11 +118,14 @@ impl BodyReader {
             if length > bytes_max {
                 return Err(BodyError::TooLarge { bytes_max });
             }
+            if began.elapsed() > RESERVATION_LASTS {
+                received.claim.shrink_to(received.bytes.capacity());
+            }
             if length > received.bytes.capacity() {
                 // Announcing a length costs a client nothing, so the buffer grows only with the bytes that have
                 // arrived.
                 let grown = length.max(expected.min(length + length / 2));
-                if is_counted {
+                if is_counted && grown > received.claim.amount() {
                     received.claim.grow(grown - received.claim.amount())?;
                 }
                 received.bytes.reserve_exact(grown - received.bytes.len());
@@ -291,8 +300,8 @@ mod tests {
         assert_eq!(reader.pool.measure().used, 0, "refused bodies hold nothing");
     }
 
-    /// A body that announces the whole common part, and sends one byte.
-    struct Announced(Option<Bytes>);
+    /// A body that announces a length, and sends one byte.
+    struct Announced(Option<Bytes>, usize);
 
     impl http_body::Body for Announced {
         type Data = Bytes;
@@ -303,17 +312,20 @@ mod tests {
         }
 
         fn size_hint(&self) -> http_body::SizeHint {
-            http_body::SizeHint::with_exact(BODIES.size.common as u64)
+            http_body::SizeHint::with_exact(self.1 as u64)
         }
     }
 
     #[tokio::test]
-    async fn a_slow_client_holds_only_what_it_has_sent() {
-        let reader = BodyReader::new(BodyLimits::default(), &Pools::default());
-        let holder = rude();
-        let mut reading = Box::pin(reader.read(Body::new(Announced(Some("{".into()))), usize::MAX, &holder));
+    async fn a_slow_client_holds_at_most_the_room_for_an_object() {
+        let cases = [(rude(), BODIES.size.common, 1), (rude(), 1 << 20, 1 << 20), (Holder::anonymous(), 1 << 20, 1)];
+        for (holder, announced, held) in cases {
+            let reader = BodyReader::new(BodyLimits::default(), &Pools::default());
+            let body = Body::new(Announced(Some("{".into()), announced));
+            let mut reading = Box::pin(reader.read(body, usize::MAX, &holder));
 
-        assert!(futures::poll!(&mut reading).is_pending());
-        assert_eq!(reader.pool.held_by(&holder), 1);
+            assert!(futures::poll!(&mut reading).is_pending());
+            assert_eq!(reader.pool.held_by(&holder), held);
+        }
     }
 }

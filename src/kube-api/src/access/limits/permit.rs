@@ -296,7 +296,7 @@ impl Permit {
         }
 
         let _stage = Stage::Queue.enter();
-        let until = Instant::now() + place.map_or(TIMEOUT / 2, |place| place.patience);
+        let until = place.map_or_else(|| Instant::now() + TIMEOUT / 2, |place| place.find_end_of_wait(bytes));
         loop {
             let working = match place {
                 Some(place) => Some(place.take_seats(bytes, until).await?),

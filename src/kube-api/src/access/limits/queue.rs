@@ -67,6 +67,7 @@ pub(crate) struct QueuePlace {
     pub(super) weight: Weight,
     /// How long the request may wait before it begins.
     pub(super) patience: Duration,
+    pub(super) arrived_at: Instant,
 }
 
 #[derive(Clone, Debug)]
@@ -121,7 +122,22 @@ impl QueuePlace {
     /// Returns the place of an operator's request that has `timeout` to end.
     pub(super) fn new(queue: &Arc<SeatQueue>, class: Class, timeout: Duration) -> Self {
         let queue = Arc::clone(queue);
-        Self { queue, tenant: Holder::operators(), user: None, class, weight: Weight::Light, patience: timeout / 2 }
+        Self {
+            queue,
+            tenant: Holder::operators(),
+            user: None,
+            class,
+            weight: Weight::Light,
+            patience: timeout / 2,
+            arrived_at: Instant::now(),
+        }
+    }
+
+    /// Returns until when a request with a body of this length may wait. The time that its body took counts too, but a
+    /// body that came over a slow link leaves a quarter of the patience.
+    pub(super) fn find_end_of_wait(&self, body_bytes: usize) -> Instant {
+        let until = self.arrived_at + self.patience;
+        if body_bytes < BYTES_PER_SEAT { until } else { until.max(Instant::now() + self.patience / 4) }
     }
 
     /// Waits for the seats of a new request with a body of this length.

@@ -1,10 +1,15 @@
 //! The verb `get`: a GET of one object.
 
+use std::pin::pin;
+
 use axum::body::Body;
 use bytes::BytesMut;
+use futures::FutureExt;
 use http::{HeaderValue, Response, StatusCode, header};
 use quilt_objects::rules::system_objects::served;
 use quilt_proto::{Key, Record};
+use quilt_raft::View;
+use tokio::time::Instant;
 
 use crate::gate;
 use crate::http::negotiate::{Shapes, accept};
@@ -43,13 +48,30 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
         );
     };
 
-    gate::check_room(record.value.len())?;
+    let is_large = record.value.len() > gate::LARGE_RESPONSE_BYTES;
+    let record = if is_large { Box::pin(take_room(request, &view, &key, record)).await? } else { record };
+
     let record = request.converted(key, record).await?;
     let renderer = Renderer::new(request, form, include_object);
     let mut json = BytesMut::with_capacity(record.value.len() + 128);
     renderer.object(&record, &mut json)?;
     json.extend_from_slice(b"\n");
     respond(StatusCode::OK, form.encoding, json.freeze())
+}
+
+/// Waits until the response has room, and returns the record. The request keeps its seats meanwhile, so that a flood of
+/// such requests is refused for lack of seats, before each has read its object.
+async fn take_room(request: &KubeRequest, view: &View, key: &Key, record: Record) -> Result<Record, Problem> {
+    let mut taking = pin!(gate::take_room(record.value.len(), Instant::now() + request.deadline / 4));
+    if let Some(taken) = taking.as_mut().now_or_never() {
+        taken?;
+        return Ok(record);
+    }
+
+    // The record is read again later, since hundreds of requests may be waiting.
+    drop(record);
+    taking.await?;
+    view.get(key)?.ok_or_else(|| Problem::not_found(&request.kind, &request.name))
 }
 
 /// Whether the object is hidden from this client. The control plane has a placeholder APIService for metrics, which an
