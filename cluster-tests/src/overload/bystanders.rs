@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use futures::future::try_join_all;
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use reqwest::Method;
 use serde_json::json;
-use tokio::time::MissedTickBehavior;
 
 use super::kind::config_map;
 use crate::client::Client;
@@ -52,13 +52,14 @@ impl<'a> SignsOfLife<'a> {
     }
 
     async fn repeat(&self, send: impl AsyncFn(usize) -> Result<()>) -> Result<Infallible> {
-        repeat_every(SIGN_EVERY, async |round| {
+        let mut round = 0;
+        loop {
+            tokio::time::sleep(SIGN_EVERY).await;
             let began = Instant::now();
             send(round).await?;
             self.slowest.set(self.slowest.get().max(began.elapsed()));
-            Ok(())
-        })
-        .await
+            round += 1;
+        }
     }
 }
 
@@ -71,14 +72,18 @@ pub(super) struct Watchers {
 impl Watchers {
     /// Writes and watches through each replica, until a write or a watch fails.
     pub(super) async fn run(&self, replicas: &[Client]) -> Result<Infallible> {
-        let writes = repeat_every(EVENT_EVERY, async |round| {
-            let created =
-                replicas[round % replicas.len()].post(WATCHED, &config_map(&format!("e{round}"), EVENT_BYTES)).await?;
+        let create = async |round: usize| {
+            let map = config_map(&format!("e{round}"), EVENT_BYTES);
+            let created = replicas[round % replicas.len()].post(WATCHED, &map).await?;
             created.expect(201).map(drop).context("a write for the watchers that read has failed")
-        });
+        };
+        let rounds = stream::iter(0..).then(|round| tokio::time::sleep(EVENT_EVERY).map(move |()| Ok(round)));
+        let writes = rounds.try_for_each_concurrent(None, create);
+
         let watches =
             replicas.iter().cycle().take(WATCHERS_PER_REPLICA * replicas.len()).map(|client| self.watch(client));
-        tokio::try_join!(try_join_all(watches), writes).map(|(_, never)| never)
+        tokio::try_join!(try_join_all(watches), writes)?;
+        bail!("the watchers have ended")
     }
 
     async fn watch(&self, client: &Client) -> Result<Infallible> {
@@ -95,17 +100,5 @@ impl Watchers {
         let before = self.bytes.get();
         tokio::time::sleep(time).await;
         ((self.bytes.get() - before) / EVENT_BYTES) as f64 / time.as_secs_f64()
-    }
-}
-
-async fn repeat_every(interval: Duration, send: impl AsyncFn(usize) -> Result<()>) -> Result<Infallible> {
-    let mut turns = tokio::time::interval(interval);
-    turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
-
-    let mut round = 0;
-    loop {
-        turns.tick().await;
-        send(round).await?;
-        round += 1;
     }
 }

@@ -15,7 +15,11 @@ use tokio::task::JoinSet;
 use super::kind::{Kind, Outcome, Reading};
 use crate::client::Client;
 
-const CONNECTIONS_PER_REPLICA: usize = 32;
+/// These connections carry more requests than a replica lets wait. With more, the requests that the clients' thread
+/// cannot keep up with would time out in its own queue.
+const CONNECTIONS_PER_REPLICA: usize = 12;
+/// Watches stay open, and so need more.
+const WATCH_CONNECTIONS_PER_REPLICA: usize = 32;
 /// A replica accepts 250 concurrent requests on a connection.
 const STREAMS_PER_CONNECTION: usize = 240;
 /// The HTTP/2 window of a client that does not read. Its responses then stay in the replica.
@@ -98,7 +102,9 @@ impl Flood {
     pub(super) async fn offer(&self, rate: f64, time: Duration, reading: Reading) -> Result<Tally> {
         let flood = self.clone();
         run_on_own_thread(async move || {
-            let connections = flood.connect(reading, CONNECTIONS_PER_REPLICA).await?;
+            let stays_open = matches!(flood.kind, Kind::UnreadWatches | Kind::Reconnects);
+            let count = if stays_open { WATCH_CONNECTIONS_PER_REPLICA } else { CONNECTIONS_PER_REPLICA };
+            let connections = flood.connect(reading, count).await?;
             let mut requests = JoinSet::new();
             let mut tally = Tally::default();
 

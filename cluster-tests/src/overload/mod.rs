@@ -11,7 +11,7 @@ mod kind;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
@@ -77,6 +77,7 @@ struct Report {
     tally: Tally,
     slowest_sign_of_life: Duration,
     resident_mib: u64,
+    cpus: Cpus,
     /// By how much the Raft term has grown.
     terms: u64,
 }
@@ -85,6 +86,34 @@ struct Report {
 struct Goodput {
     peak: f64,
     overloaded: f64,
+}
+
+/// The CPU time that was used, or its average rate. The clients share the CPUs with the replicas, and whatever else runs
+/// on the host falsifies the figures.
+#[derive(Clone, Copy)]
+struct Cpus {
+    replicas: f64,
+    clients: f64,
+    all: f64,
+    read_at: Instant,
+}
+
+impl Cpus {
+    fn read(cluster: &Cluster) -> Result<Self> {
+        let micros = [usage::of(&cluster.pids())?.cpu_us, usage::own_cpu_us()?, usage::host()?.busy_us];
+        let [replicas, clients, all] = micros.map(|micros| micros as f64 / 1e6);
+        Ok(Self { replicas, clients, all, read_at: Instant::now() })
+    }
+
+    fn average_since(self, before: Self) -> Self {
+        let seconds = (self.read_at - before.read_at).as_secs_f64();
+        Self {
+            replicas: (self.replicas - before.replicas) / seconds,
+            clients: (self.clients - before.clients) / seconds,
+            all: (self.all - before.all) / seconds,
+            ..self
+        }
+    }
 }
 
 /// Overloads a new cluster, describes the result to `say`, and judges it.
@@ -143,6 +172,7 @@ async fn measure(cluster: &mut Cluster, kind: Kind, times: &Times) -> Result<Rep
         cluster.kill(leader).await?;
     }
 
+    let cpus_before = Cpus::read(cluster)?;
     let (tally, goodput) = tokio::select! {
         outcome = Box::pin(overload(&flood, peak, times, &owners)) => outcome?,
         Err(error) = Box::pin(signs_of_life.send()) => return Err(error),
@@ -157,6 +187,7 @@ async fn measure(cluster: &mut Cluster, kind: Kind, times: &Times) -> Result<Rep
         tally,
         slowest_sign_of_life: signs_of_life.slowest.get(),
         resident_mib: usage::peak_rss_kib(&cluster.pids())? >> 10,
+        cpus: Cpus::read(cluster)?.average_since(cpus_before),
         terms: read_term(cluster, ids[0]).await? - term_before,
     })
 }
@@ -216,7 +247,7 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, offered, sent, goodput, tally, slowest_sign_of_life, resident_mib, terms } = self;
+        let Self { kind, offered, sent, goodput, tally, slowest_sign_of_life, resident_mib, cpus, terms } = self;
         let mut refusals = tally.refused.clone();
         refusals.sort();
         let median = refusals.get(refusals.len() / 2).copied().unwrap_or_default();
@@ -234,6 +265,7 @@ impl fmt::Display for Report {
             f,
             "  slowest heartbeat or Lease: {slowest_sign_of_life:.1?}; most resident memory: {resident_mib} MiB"
         )?;
+        writeln!(f, "  busy CPUs: replicas {:.1}, clients {:.1}, host {:.1}", cpus.replicas, cpus.clients, cpus.all)?;
         match terms {
             0 => write!(f, "  the leader has stayed"),
             terms => write!(f, "  the leader has changed: the term has grown by {terms}"),
