@@ -189,8 +189,11 @@ async fn identify_owned_pods(admin: &Client) -> Result<Vec<Value>> {
 /// Checks that this release's commands select the same placements through every replica. A replica of the earlier
 /// release may ignore the filters in their requests.
 async fn check_placement_commands(cluster: &Cluster) -> Result<()> {
+    let key = tempfile::NamedTempFile::new()?;
+    std::fs::write(&key, &cluster.manifest().api_key)?;
+
     for id in cluster.ids() {
-        let cli = Cli::of(cluster, id)?.with_key(&Path::new(&cluster.manifest().ca).with_file_name("api.key"));
+        let cli = Cli::of(cluster, id)?.with_key(key.path());
         for (command, expected) in [
             ("workload get deployments", &["deployments/0"][..]),
             ("placement get jobs/0", &["jobs/0"]),
