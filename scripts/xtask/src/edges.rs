@@ -172,7 +172,7 @@ const LAYERS: &[(&str, &str)] = &[
         "src/cli/src/",
         "reference help man_pages completions setup config arguments host cluster migrate undo restore operator init dev ui envtest login \
          setup_token kubeconfig exec_credential proxy server agent tenant deletion node workload wait placement add_on manifest \
-         history token status backup_status image version listing follow scope find confirm format client discovery",
+         history token status backup_status image version listing follow scope find confirm format client discovery system",
     ),
     (
         "src/values/src/",

@@ -50,6 +50,7 @@ mod server;
 mod setup;
 mod setup_token;
 mod status;
+mod system;
 mod tenant;
 mod token;
 mod ui;
@@ -199,7 +200,7 @@ fn run_command(servers: Servers) -> anyhow::Result<()> {
 
     if opens_data
         && let Some(data_dir) = data_dir
-        && let Err(error) = setup::service::restore_owner(data_dir)
+        && let Err(error) = system::restore_owner(data_dir)
     {
         output::note(&format!("warning: {error:#}"));
     }

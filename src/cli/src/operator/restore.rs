@@ -186,7 +186,7 @@ impl ReplicaRestore<'_> {
         }
         add_files(staged.path())?;
         // The replica has to be able to finish the restore after a power cut.
-        crate::setup::service::restore_owner(self.data_dir)?;
+        crate::system::restore_owner(self.data_dir)?;
         let done = staged.commit()?;
 
         let aside = quilt_storage::previous_data_dir(self.data_dir, self.epoch.number);

@@ -9,9 +9,9 @@ use quilt_host::identity::first_start::Ranges;
 use quilt_host::output;
 use quilt_raft::{DISK_RESERVE_BYTES, disk_reserve};
 
-use super::service::run;
 use crate::client::{block_on, parse_listen};
 use crate::server::ranges::warn_of_small_range;
+use crate::system::run;
 
 /// The free space below which setup warns: the Raft log and the *reserve*, the space that a replica keeps free, would
 /// leave little room for objects.

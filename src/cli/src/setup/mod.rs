@@ -13,7 +13,7 @@ mod leave;
 mod packages;
 mod proxy;
 mod server;
-pub(super) mod service;
+mod service;
 mod steps;
 pub(super) mod uninstall;
 

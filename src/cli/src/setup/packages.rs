@@ -8,7 +8,7 @@ use quilt_host::exit::{self, agent_error};
 use quilt_host::output;
 
 use super::Options;
-use super::service::run;
+use crate::system::run;
 
 /// Checks that the host can run containers, after installing what is missing if the options ask for that.
 pub(super) fn check_containers(containers: &ContainerOptions, options: &Options) -> anyhow::Result<()> {

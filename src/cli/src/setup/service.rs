@@ -1,16 +1,17 @@
 //! [`Service`]: installs, starts and removes the systemd unit of a replica or an agent. Also creates the Linux user of
 //! replicas, and files that all users can read.
 
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use quilt_host::config::{Role, host_path, other_root};
 use quilt_host::exit::{self, Failure, Hinted, hinted};
 use quilt_host::output;
-use quilt_host::tls::files::{self, ReplicaFiles};
+use quilt_host::tls::files;
+
+use crate::system::{change_owner, run};
 
 const USER: &str = "quiltd";
 /// The path of the program in the unit files.
@@ -206,22 +207,6 @@ pub(super) fn give_to_user(directories: &[&Path]) -> anyhow::Result<()> {
     directories.iter().try_for_each(|directory| change_owner(directory, &format!("{USER}:")))
 }
 
-/// Gives the files that root has written into a replica's data directory to the directory's owner. The service runs as
-/// that user, and could not open them otherwise.
-pub(crate) fn restore_owner(data_dir: &Path) -> anyhow::Result<()> {
-    let is_needed = rustix::process::geteuid().is_root() && ReplicaFiles::new(data_dir).bootstrap().exists();
-    match std::fs::metadata(data_dir) {
-        Ok(found) if is_needed && found.uid() != 0 => {
-            change_owner(data_dir, &format!("{}:{}", found.uid(), found.gid()))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn change_owner(directory: &Path, owner: &str) -> anyhow::Result<()> {
-    run("chown", &["-hR", owner, &directory.canonicalize()?.display().to_string()]).map(drop)
-}
-
 /// Creates a directory that all users can read, whatever the umask.
 pub(super) fn create_shared_dir(path: &Path) -> anyhow::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.exists()).collect();
@@ -238,13 +223,4 @@ pub(super) fn write_shared(path: &Path, text: &str) -> anyhow::Result<bool> {
     files::write_public(path, text.as_bytes())?;
     std::fs::set_permissions(path, PermissionsExt::from_mode(0o644))?;
     Ok(true)
-}
-
-/// Returns the standard output of a program that has succeeded.
-pub(super) fn run(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
-    let ran = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    let ran = ran.with_context(|| format!("cannot run {program}"))?;
-    let errors = String::from_utf8_lossy(&ran.stderr);
-    anyhow::ensure!(ran.status.success(), "{program} {} has failed: {}", arguments.join(" "), errors.trim());
-    Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
 }
