@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn a_voter_is_needed_unless_the_others_with_room_are_a_majority() {
-        let cases: [(&[&[u64]], &[u64], Need); 10] = [
+        type Ids = &'static [u64];
+        let cases: [(&[Ids], Ids, Need); 10] = [
             (&[&[1]], &[1], Need::Needed),
             (&[&[1, 2]], &[2], Need::Needed),
             (&[&[1, 2, 3]], &[2, 3], Need::Dispensable),
