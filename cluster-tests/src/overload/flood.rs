@@ -1,5 +1,5 @@
-//! [`Flood`]: the clients that overload the replicas. They have one thread of their own, so that they delay neither
-//! the test's other clients nor, with more than one CPU, the replicas.
+//! [`Flood`]: the clients that overload the replicas. They have one thread of their own, so that they take at most
+//! one CPU from the replicas and from the test's other clients.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +24,9 @@ const WATCH_CONNECTIONS_PER_REPLICA: usize = 32;
 const STREAMS_PER_CONNECTION: usize = 240;
 /// The HTTP/2 window of a client that does not read. Its responses then stay in the replica.
 const UNREAD_WINDOW_BYTES: u32 = 1 << 10;
+/// The clients stand for other hosts. At the usual priority, their one thread would get too little of the CPUs beside the
+/// many threads of the replicas, and requests would time out before they are sent.
+const PRIORITY: i32 = -10;
 const TICK: Duration = Duration::from_millis(5);
 
 #[derive(Clone)]
@@ -168,6 +171,8 @@ async fn run_on_own_thread<T: Send + 'static>(work: impl AsyncFnOnce() -> Result
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let runtime = Builder::new_current_thread().enable_all().build()?;
     std::thread::spawn(move || {
+        // On Linux this applies to the calling thread only. Without the right to do it, more requests time out.
+        let _not_allowed = rustix::process::setpriority_process(None, PRIORITY);
         let _test_has_failed = sender.send(runtime.block_on(work()));
     });
     receiver.await.context("the clients have panicked")?

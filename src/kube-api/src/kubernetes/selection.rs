@@ -72,6 +72,17 @@ impl Selection {
         self.fields.terms().iter().any(|term| term.field != NAME && term.field != NAMESPACE)
     }
 
+    /// Refuses a new list of this selection while the long lists of its sender are being refused, unless it names one
+    /// object.
+    pub(crate) fn check_may_list(&self, request: &KubeRequest) -> Result<(), Problem> {
+        match &request.place {
+            Some(place) if request.name.is_empty() && self.fields.required(NAME).is_none() => {
+                place.check_line_of_lists()
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Refuses field selectors that do not match the object that the path names.
     pub(crate) fn agrees_with_name(&self, name: &str) -> Result<(), Problem> {
         if name.is_empty() || self.fields.is_everything() || self.fields.required(NAME) == Some(name) {

@@ -146,7 +146,11 @@ impl Limits {
             // Seats are shared by tenant first, so more clusters or users give a tenant no larger share of a replica.
             tenant: tenant.map_or_else(Holder::anonymous, Holder::tenant),
             user: (!goes_first).then(|| QueuedUser { holder: Holder::tenant(user), waiting_max }),
-            weight: if settings.is_some() && !demand.is_by_agent { Weight::Limited } else { Weight::Light },
+            weight: match settings {
+                _ if demand.is_by_agent => Weight::Agent,
+                Some(_) => Weight::Limited,
+                None => Weight::Unlimited,
+            },
             ..place
         };
         Ok(Permit { standing, place: Some(place), watch, is_sign_of_life: false })

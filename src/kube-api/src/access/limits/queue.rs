@@ -80,8 +80,10 @@ pub(super) struct QueuedUser {
 /// The factor for the seats of reads and writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Weight {
-    /// As many requests begin as end in time, which gives the best throughput.
-    Light = 1,
+    /// For agents, of which a tenant may have thousands, also behind slow links.
+    Agent = 1,
+    /// Enough requests begin to fill the batches of the log, and few enough that a Lease does not wait long behind them.
+    Unlimited = 4,
     /// So few requests begin that those of other tenants hardly wait for a CPU. This is for users while the limits are
     /// on.
     Limited = 16,
@@ -127,7 +129,7 @@ impl QueuePlace {
             tenant: Holder::operators(),
             user: None,
             class,
-            weight: Weight::Light,
+            weight: Weight::Unlimited,
             patience: timeout / 2,
             arrived_at: Instant::now(),
         }
@@ -154,6 +156,19 @@ impl QueuePlace {
     /// Waits for the seats of a long list.
     pub(super) async fn take_list_seats(&self, precedence: Precedence, until: Instant) -> Result<Working, Problem> {
         self.take(Some(&self.find_line_of_lists()), LIST_SEATS, precedence, until).await
+    }
+
+    /// Refuses a list that may be long, if a long one would be refused now. Finding out whether it is long costs so much
+    /// that a flood of lists would leave no CPU time to those that have begun.
+    pub(crate) fn check_line_of_lists(&self) -> Result<(), Problem> {
+        let users = self.queue.find_pool_of_users(&self.tenant);
+        if !users.is_awaited() {
+            return Ok(());
+        }
+
+        let QueuedUser { holder, waiting_max } = self.find_line_of_lists();
+        let line = Line { pool: &users, holder: &holder, waiting_max };
+        if line.refuses(self.arrive(), self.patience) { Err(self.refuse()) } else { Ok(()) }
     }
 
     /// Returns the precedence of new work that arrives now.
@@ -206,20 +221,11 @@ impl QueuePlace {
         precedence: Precedence,
         until: Instant,
     ) -> Result<Claim, Problem> {
-        let Line { pool, holder, waiting_max } = line;
-        let waiting = pool.count_waiting(holder);
-        let is_refused = match precedence {
-            Precedence::New { now } => {
-                waiting >= waiting_max || (waiting > 0 && pool.is_too_slow(holder, now, self.patience))
-            }
-            // Any client can claim that its list has begun, by sending a `continue` token.
-            Precedence::Begun => waiting >= 2 * waiting_max,
-        };
-        if is_refused {
+        if line.refuses(precedence, self.patience) {
             return Err(self.refuse());
         }
 
-        let mut taking = pin!(pool.take_in_order(holder, seats, precedence));
+        let mut taking = pin!(line.pool.take_in_order(line.holder, seats, precedence));
         if let Some(claim) = taking.as_mut().now_or_never() {
             return Ok(claim);
         }
@@ -243,6 +249,20 @@ struct Line<'a> {
     pool: &'a Arc<Pool>,
     holder: &'a Holder,
     waiting_max: usize,
+}
+
+impl Line<'_> {
+    fn refuses(self, precedence: Precedence, patience: Duration) -> bool {
+        let Self { pool, holder, waiting_max } = self;
+        let waiting = pool.count_waiting(holder);
+        match precedence {
+            Precedence::New { now } => {
+                waiting >= waiting_max || (waiting > 0 && pool.is_too_slow(holder, now, patience))
+            }
+            // Any client can claim that its list has begun, by sending a `continue` token.
+            Precedence::Begun => waiting >= 2 * waiting_max,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -303,9 +323,9 @@ pub(super) mod tests {
             places.map(|place| fill(&place, body_bytes).len())
         };
 
-        assert_eq!(count(Class::Write, 0), [1_280, 80, 48]);
+        assert_eq!(count(Class::Write, 0), [320, 80, 48]);
         assert_eq!(count(Class::Write, 900_000), [11, 11, 7]);
-        assert_eq!(count(Class::Get, 0), [320, 20, 12]);
+        assert_eq!(count(Class::Get, 0), [80, 20, 12]);
         assert_eq!(count(Class::List, 0), [4, 4, 4]);
     }
 
@@ -334,6 +354,7 @@ pub(super) mod tests {
         assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
 
         assert_eq!(begin(&get).await.expect_err("the queue is full").code(), 429);
+        assert!(get.check_line_of_lists().is_ok());
         assert!(begin(&place(&queue, "t", Some(2), Class::Get)).now_or_never().is_some_and(|seats| seats.is_ok()));
 
         waiting.clear();
@@ -354,6 +375,7 @@ pub(super) mod tests {
         let refused = waiting.iter_mut().filter_map(FutureExt::now_or_never).filter(Result::is_err);
 
         assert_eq!(refused.count(), 100);
+        assert!(list.check_line_of_lists().is_err());
     }
 
     #[tokio::test]

@@ -137,6 +137,9 @@ pub(crate) async fn list(request: &KubeRequest) -> Result<Response<Body>, Proble
     let include_object = include(request.query.get("includeObject"))?;
     let options = ListOptions::for_list(&request.query)?;
     let selection = Selection::parse(&request.kind, &options)?;
+    if options.continue_token.is_none() {
+        selection.check_may_list(request)?;
+    }
 
     let start = start(request, &options).await?;
     respond_with_list(request, Renderer::new(request, form, include_object), selection, start, options.limit).await

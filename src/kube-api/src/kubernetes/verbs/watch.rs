@@ -78,6 +78,9 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
     let interest = Interest::parse(&request.kind, &options.list)?;
     interest.selection.agrees_with_name(&request.name)?;
     let prefix = interest.selection.prefix(request)?;
+    if matches!(options.start, WatchStart::State { .. }) {
+        interest.selection.check_may_list(request)?;
+    }
 
     let ((view, authorized), initial) = match options.start {
         WatchStart::State { at, .. } => (request.authorized_view(at).await?, true),
