@@ -17,7 +17,9 @@ use crate::cluster::{Cluster, text};
 const LARGE_BYTES: usize = 900_000;
 const LISTED_BYTES: usize = 2_000;
 const LISTED_OBJECTS: usize = 5_000;
-const WATCHED_OBJECTS: usize = 200;
+/// A refusal costs about as much as sending 35 of these. With a far smaller state, four refusals for each watch that is
+/// served would take more than half of the CPU time, whatever a replica does.
+const WATCHED_OBJECTS: usize = 1_000;
 
 const WATCH: &str = "?watch=true&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
 const WATCH_FROM_NOW: &str = "?watch=true&sendInitialEvents=false&resourceVersionMatch=NotOlderThan";
@@ -38,7 +40,7 @@ pub enum Kind {
     LargeGets,
     /// Lists as a table, in JSON, in protobuf and as the initial events of a watch, in turn.
     LargeLists,
-    /// Watches with initial events. Under overload their clients read nothing, and every fifth follows changes instead.
+    /// Watches with initial events. Under overload their clients read nothing, and every second one follows changes instead.
     UnreadWatches,
     /// Watches with initial events. The overload begins when the leader is killed.
     Reconnects,
@@ -137,7 +139,7 @@ impl Kind {
                 Some(form) => client.request(Method::GET, CONFIG_MAPS).header(ACCEPT, *form),
                 None => watch(),
             },
-            Self::UnreadWatches if reading == Reading::Nothing && number.is_multiple_of(5) => {
+            Self::UnreadWatches if reading == Reading::Nothing && number.is_multiple_of(2) => {
                 client.request(Method::GET, &format!("{WATCHED}{WATCH_FROM_NOW}"))
             }
             Self::UnreadWatches | Self::Reconnects => watch(),
