@@ -220,6 +220,9 @@ impl LastingWorld<'_> {
         present[0].crash(CrashKind::Process, sim);
 
         let elections = sim.checker.tally().elections;
+        // The snapshot arrives after ten more seconds, and readiness has its time from then on.
+        let serves = async || write_and_read(sim, leader, 0).await.then_some(()).ok_or_else(|| "no write".to_owned());
+        sim.within(majority::RULE, health::BOUND, serves).await?;
         self.expect_service_without(&present[..1]).await?;
         self.expect(majority::RULE, sim.checker.tally().elections == elections, "an election interrupted the snapshot")
     }
