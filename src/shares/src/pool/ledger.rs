@@ -91,7 +91,9 @@ impl Ledger {
     /// earlier request in the queue waits; this request must not take room under that limit from it.
     pub(super) fn find_room(&self, holder: &Holder, amount: usize, awaited: Option<Lack>) -> Result<Units, Lack> {
         let held = self.held_by(holder);
-        let Some(lack) = self.find_lack(holder, held.ordinary, amount, awaited) else {
+        let overdrawn =
+            holder.reserve.map_or(0, |reserve| held.reserved.saturating_sub(self.find_reserved_max(reserve)));
+        let Some(lack) = self.find_lack(holder, held.ordinary + overdrawn, amount, awaited) else {
             return Ok(Units { ordinary: amount, reserved: 0 });
         };
 
@@ -106,8 +108,9 @@ impl Ledger {
 
     /// Finds the part of the pool against which `amount` counts, even if there is no room for it.
     ///
-    /// An overdraft counts against the last part that its holder may use, and so closes that part. If it counted as
-    /// ordinary use, the reserve would admit one request after the other, and each could end in another overdraft.
+    /// An overdraft has to close each part that its holder may use. A part that stayed open would admit one request after
+    /// the other, and each could end in another overdraft. So it goes to the reserve, and what exceeds the reserve
+    /// counts as ordinary use too.
     pub(super) fn find_room_or_overdraft(&self, holder: &Holder, amount: usize) -> Units {
         match self.find_room(holder, amount, None) {
             Ok(units) => units,
