@@ -13,6 +13,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use axum::Router;
 use axum::body::Body;
@@ -82,6 +83,7 @@ impl Server {
     /// # Errors
     /// [`Abandoned`] when the outcome of a write is unknown.
     pub async fn handle(&self, request: Request<Body>) -> Result<Response<Body>, Abandoned> {
+        let arrived_at = Instant::now();
         let audit_id = request.headers().get(&AUDIT_ID).cloned();
         let audit_id = audit_id.or_else(|| HeaderValue::from_str(&uuid::Uuid::new_v4().to_string()).ok());
 
@@ -114,7 +116,7 @@ impl Server {
         let rest = unread.take().filter(|_| must_discard);
         let mut response = measured.finish(response);
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
-            Box::pin(self.api.limits.delay_refusal()).await;
+            Box::pin(self.api.limits.delay_refusal(arrived_at.elapsed())).await;
         }
         if let Some(rest) = rest {
             let must_close = discard(rest).await;

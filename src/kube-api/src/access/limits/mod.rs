@@ -27,6 +27,7 @@ mod standing;
 use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
@@ -118,9 +119,9 @@ impl Limits {
         self.owners.limit(tenant, || self.replica.own_view())
     }
 
-    /// Completes when a response with status 429 may be sent.
-    pub(crate) async fn delay_refusal(&self) {
-        self.refusals.wait_for_turn().await;
+    /// Completes when a response with status 429 may be sent, to a request that has taken `elapsed` so far.
+    pub(crate) async fn delay_refusal(&self, elapsed: Duration) {
+        self.refusals.wait_for_turn(elapsed).await;
     }
 
     /// Returns the settings, or `None` if users are not limited. Reads the stored settings again if `READ_EVERY_MS` has

@@ -28,8 +28,12 @@ impl RefusalPacer {
         Self { next: Mutex::new(None), waiting: Semaphore::const_new(WAITING_MAX) }
     }
 
-    /// Completes when a refusal may be sent.
-    pub(super) async fn wait_for_turn(&self) {
+    /// Completes when the refusal of a request that has taken `elapsed` so far may be sent.
+    pub(super) async fn wait_for_turn(&self, elapsed: Duration) {
+        // A request that has waited in a queue has slowed its client down already, and is near its timeout.
+        if elapsed >= DELAY_MAX {
+            return;
+        }
         let Ok(_waiting) = self.waiting.try_acquire() else { return };
 
         let now = Instant::now();
@@ -70,9 +74,10 @@ mod tests {
     async fn a_limited_number_waits() {
         let refusals = RefusalPacer::new();
         *refusals.next.lock() = Some(Instant::now() + 3_600 * DELAY_MAX);
-        assert!(refusals.wait_for_turn().now_or_never().is_none());
+        assert!(refusals.wait_for_turn(Duration::ZERO).now_or_never().is_none());
+        assert!(refusals.wait_for_turn(DELAY_MAX).now_or_never().is_some());
 
         refusals.waiting.forget_permits(WAITING_MAX);
-        assert!(refusals.wait_for_turn().now_or_never().is_some());
+        assert!(refusals.wait_for_turn(Duration::ZERO).now_or_never().is_some());
     }
 }
