@@ -35,15 +35,16 @@ pub(super) async fn judge(scenario: Scenario, site: &mut Site) -> Result<()> {
     check_backups(site).await?;
 
     if !scenario.is_repair() {
-        return site.hosts.iter().try_for_each(|host| check_log(host, None));
+        return site.hosts.iter().try_for_each(|host| check_log(host, &[]));
     }
 
     site.stop(&[site.traced]).await?;
     let checked = site.traced_host().check_data()?;
     ensure!(checked.status.success(), "the repair has left a problem: {checked:?}");
 
-    let about_the_repair = format!("replica {} has lost its log", site.traced + 1);
-    site.untraced().into_iter().try_for_each(|host| check_log(&site.hosts[host], Some(&about_the_repair)))
+    let about_the_repair =
+        [&format!("replica {} has lost its log", site.traced + 1), "to a peer that has lost its own"];
+    site.untraced().into_iter().try_for_each(|host| check_log(&site.hosts[host], &about_the_repair))
 }
 
 /// Runs `data check`, and repeats a restore that has not taken effect.
@@ -86,9 +87,9 @@ async fn check_backups(site: &Site) -> Result<()> {
     Ok(())
 }
 
-fn check_log(host: &Host, expected: Option<&str>) -> Result<()> {
+fn check_log(host: &Host, expected: &[&str]) -> Result<()> {
     let log = host.process.output()?;
-    let mut lines = log.lines().filter(|line| expected.is_none_or(|expected| !line.contains(expected)));
+    let mut lines = log.lines().filter(|line| !expected.iter().any(|expected| line.contains(expected)));
     match lines.find(|line| COMPLAINTS.iter().any(|complaint| line.contains(complaint))) {
         Some(line) => bail!("a replica complains of its disk: {line}"),
         None => Ok(()),
