@@ -221,6 +221,11 @@ async fn overload(flood: &Flood, peak: f64, times: &Times, owners: &[Client]) ->
 }
 
 impl Tally {
+    fn count_served_by_second(&self) -> Vec<usize> {
+        let seconds = self.served.iter().max().map_or(0, |last| last.as_secs() + 1);
+        (0..seconds).map(|second| self.served.iter().filter(|at| at.as_secs() == second).count()).collect()
+    }
+
     fn count_sent(&self) -> usize {
         self.served.len() + self.refused.len() + self.failed.values().sum::<usize>()
     }
@@ -240,6 +245,7 @@ impl Report {
             let Goodput { peak, overloaded } = self.goodput;
             ensure!(!refused.is_empty(), "nothing was refused, so the replicas were not overloaded");
             ensure!(overloaded > peak / 2.0, "goodput has fallen from {peak:.0} to {overloaded:.0} a second");
+            ensure!(self.terms == 0 || self.kind == Kind::Reconnects, "load alone has moved the leadership");
         }
         Ok(())
     }
@@ -254,6 +260,7 @@ impl fmt::Display for Report {
 
         writeln!(f, "{kind:?}: offered {offered:.0}/s, sent {sent:.0}/s ({} found no free stream)", tally.unsent)?;
         writeln!(f, "  goodput: peak {:.0}/s, under overload {:.0}/s", goodput.peak, goodput.overloaded)?;
+        writeln!(f, "  served in each second: {:?}", tally.count_served_by_second())?;
         let failed: usize = tally.failed.values().sum();
         writeln!(
             f,

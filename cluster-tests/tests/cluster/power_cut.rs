@@ -81,7 +81,8 @@ impl Campaign {
 
         let powered = Instant::now();
         Box::pin(judge(self.scenario, site)).await?;
-        eprintln!("{name}: {} steps, served and checked after {:.1?}", steps.len(), powered.elapsed());
+        let missed = if step.is_some_and(|step| !steps.contains(step)) { " without that one" } else { "" };
+        eprintln!("{name}: {} steps{missed}, served and checked after {:.1?}", steps.len(), powered.elapsed());
         Ok(steps)
     }
 

@@ -32,7 +32,7 @@ pub use self::access::identity::{Identity, IdentityKind, PeerCertificate, Scope}
 pub use self::access::leaf::AcceptedLeaf;
 pub use self::access::{audit, authn, identity, limits, settings};
 pub use self::http::compress::accepts_gzip;
-pub use self::http::connection::ClientConnection;
+pub use self::http::connection::{ClientConnection, ReceivedAt};
 pub use self::http::request_body::{BodyError, BodyLimits};
 pub use self::http::{negotiate, route};
 pub use self::kubernetes::context::{Api, ApiOptions};

@@ -53,7 +53,7 @@ pub(crate) use self::response::LARGE_RESPONSE_BYTES;
 use self::response::Output;
 pub use self::unread::Disconnect;
 use self::unread::UnreadChunks;
-use crate::http::connection::ClientConnection;
+use crate::http::connection::{ClientConnection, ReceivedAt};
 use crate::http::problem::{Abandon, Problem};
 
 /// The sizes in the module `pools` are given for a replica with this much memory, and are scaled for other replicas.
@@ -122,6 +122,7 @@ pub struct Gate {
 struct Entry {
     /// The request's claim in the pool of open requests, once its sender is known.
     open: Option<Claim>,
+    arrived_at: Option<tokio::time::Instant>,
     header_bytes: usize,
     /// The claim for a large header in the pool of bodies.
     header: Option<Claim>,
@@ -209,6 +210,7 @@ impl Gate {
     pub(crate) fn receive(self: &Arc<Self>, header_bytes: usize, extensions: &Extensions) -> Arrival {
         let allowance = Allowance::new(self, &Holder::anonymous(), Bounds::Small);
         allowance.usage.lock().entry = Entry {
+            arrived_at: Some(ReceivedAt::find(extensions)),
             header_bytes,
             connection: extensions.get().cloned(),
             disconnect: extensions.get().cloned(),
@@ -340,6 +342,12 @@ pub async fn identify(holder: &Holder, state: TenantState) -> Result<(), Full> {
 /// Returns the holder that the current work counts against. Outside of a request, that is the control plane itself.
 pub fn holder() -> Holder {
     allowance::holder().unwrap_or_else(Holder::operators)
+}
+
+/// Returns when the current request was read from its connection. Outside of a request, that is now.
+pub(crate) fn find_arrival() -> tokio::time::Instant {
+    let arrived_at = Allowance::current().and_then(|allowance| allowance.usage.lock().entry.arrived_at);
+    arrived_at.unwrap_or_else(tokio::time::Instant::now)
 }
 
 /// Marks the current request as one that waits for changes for minutes. Its counts of memory and CPU time are then

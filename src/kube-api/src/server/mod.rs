@@ -13,13 +13,13 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use bytes::Bytes;
 use http::header::{CONNECTION, EXPECT};
-use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
@@ -33,8 +33,10 @@ use crate::access::audit::PendingEvent;
 use crate::access::authn::credential::is_tenant_disabled;
 use crate::access::authn::logins::Method as Login;
 use crate::access::identity::PeerCertificate;
+use crate::http::connection::ReceivedAt;
 use crate::http::headers::{REQUEST_ID, mark_unique};
 use crate::http::problem::{Abandon, Problem};
+use crate::http::query::Query;
 use crate::http::request_body::{UnreadBody, discard};
 use crate::http::request_labels::RequestLabels;
 use crate::http::request_metrics::MeasuredRequest;
@@ -83,7 +85,8 @@ impl Server {
     /// # Errors
     /// [`Abandoned`] when the outcome of a write is unknown.
     pub async fn handle(&self, request: Request<Body>) -> Result<Response<Body>, Abandoned> {
-        let arrived_at = Instant::now();
+        let arrived_at = ReceivedAt::find(request.extensions());
+        let uri = request.uri().clone();
         let audit_id = request.headers().get(&AUDIT_ID).cloned();
         let audit_id = audit_id.or_else(|| HeaderValue::from_str(&uuid::Uuid::new_v4().to_string()).ok());
 
@@ -116,7 +119,7 @@ impl Server {
         let rest = unread.take().filter(|_| must_discard);
         let mut response = measured.finish(response);
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
-            Box::pin(self.api.limits.delay_refusal(arrived_at.elapsed())).await;
+            Box::pin(self.api.limits.delay_refusal(arrived_at, self.find_timeout(&uri))).await;
         }
         if let Some(rest) = rest {
             let must_close = discard(rest).await;
@@ -137,6 +140,11 @@ impl Server {
             response.headers_mut().insert(AUDIT_ID, audit_id);
         }
         Ok(audit_event.answer(response))
+    }
+
+    fn find_timeout(&self, uri: &Uri) -> Duration {
+        let max = self.api.options.deadline;
+        Query::parse(uri.query()).and_then(|query| query.deadline(max)).unwrap_or(max)
     }
 
     /// Serves a request in the gate, which limits its memory and CPU time, and may move it to other threads.

@@ -22,12 +22,13 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
-use quilt_kube_api::{Abandoned, HEADER_BYTES_MAX, PeerCertificate, Server};
+use quilt_kube_api::{Abandoned, HEADER_BYTES_MAX, PeerCertificate, ReceivedAt, Server};
 use quilt_raft::Replica;
 use quilt_tls::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use self::cork::Cork;
@@ -91,6 +92,7 @@ impl Services {
             return Either::Left(kv.handle(request).map(Ok));
         }
 
+        request.extensions_mut().insert(ReceivedAt(Instant::now()));
         request.extensions_mut().insert(ConnectInfo(client));
         request.extensions_mut().insert(certificate.clone());
         let server = self.server.clone();

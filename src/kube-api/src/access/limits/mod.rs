@@ -35,6 +35,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use quilt_raft::Replica;
 use quilt_shares::{Pool, PoolSpec, Size, Unit};
+use tokio::time::Instant;
 
 pub use self::change::{ChangeError, change};
 pub use self::class::Class;
@@ -119,9 +120,10 @@ impl Limits {
         self.owners.limit(tenant, || self.replica.own_view())
     }
 
-    /// Completes when a response with status 429 may be sent, to a request that has taken `elapsed` so far.
-    pub(crate) async fn delay_refusal(&self, elapsed: Duration) {
-        self.refusals.wait_for_turn(elapsed).await;
+    /// Completes when a response with status 429 may be sent. Like a wait for seats, this ends at the latest when the
+    /// request has used half of its timeout.
+    pub(crate) async fn delay_refusal(&self, arrived_at: Instant, timeout: Duration) {
+        self.refusals.wait_for_turn(arrived_at + timeout / 2).await;
     }
 
     /// Returns the settings, or `None` if users are not limited. Reads the stored settings again if `READ_EVERY_MS` has

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::Limits;
 use super::class::Class;
-use super::queue::{QueuePlace, QueuedUser, Weight, Working};
+use super::queue::{QueuePlace, QueuedUser, WAITING_MAX, Weight, Working};
 use super::settings::Settings;
 use super::share::Limit;
 use super::standing::{LimitOwner, Refused, Standing};
@@ -141,7 +141,7 @@ impl Limits {
         };
 
         let goes_first = Settings::exempts(identity) || Settings::is_system(identity);
-        let waiting_max = settings.map_or_else(|| Settings::default().queue, |settings| settings.queue) as usize;
+        let waiting_max = settings.map_or(WAITING_MAX, |settings| settings.queue as usize);
         let place = QueuePlace {
             // Seats are shared by tenant first, so more clusters or users give a tenant no larger share of a replica.
             tenant: tenant.map_or_else(Holder::anonymous, Holder::tenant),

@@ -20,7 +20,7 @@ use quilt_values::status::Status;
 use tokio::time::Instant;
 
 use super::class::Class;
-use crate::gate::Gate;
+use crate::gate::{self, Gate};
 use crate::http::problem::Problem;
 
 pub(crate) const SEATS: PoolSpec = PoolSpec {
@@ -37,8 +37,9 @@ const LIST_SEATS: usize = 192;
 const READ_SEATS: usize = 4;
 /// A request takes at least one seat for this many bytes of its body.
 const BYTES_PER_SEAT: usize = 8 << 10;
-/// The most requests of a tenant's system components, or of the operators, that may wait. It bounds their memory.
-const SYSTEM_WAITING_MAX: usize = 4_096;
+/// The most requests that may wait of a tenant's system components, of the operators, or of a user while the limits are
+/// off. It bounds their memory.
+pub(super) const WAITING_MAX: usize = 4_096;
 
 /// When `SeatQueue::users` has this many entries, the tenants without requests are removed from it.
 const TENANTS_KEPT: usize = 1_000;
@@ -131,7 +132,7 @@ impl QueuePlace {
             class,
             weight: Weight::Unlimited,
             patience: timeout / 2,
-            arrived_at: Instant::now(),
+            arrived_at: gate::find_arrival(),
         }
     }
 
@@ -187,7 +188,7 @@ impl QueuePlace {
     fn find_line_of_lists(&self) -> QueuedUser {
         match &self.user {
             Some(user) => QueuedUser { holder: Holder::tenant(["(lists) ", user.holder.name()].concat()), ..*user },
-            None => QueuedUser { holder: Holder::tenant("(lists)"), waiting_max: SYSTEM_WAITING_MAX },
+            None => QueuedUser { holder: Holder::tenant("(lists)"), waiting_max: WAITING_MAX },
         }
     }
 
@@ -200,7 +201,7 @@ impl QueuePlace {
     ) -> Result<Working, Problem> {
         let all = &self.queue.seats;
         let Some(QueuedUser { holder, waiting_max }) = user else {
-            let line = Line { pool: all, holder: &self.tenant, waiting_max: SYSTEM_WAITING_MAX };
+            let line = Line { pool: all, holder: &self.tenant, waiting_max: WAITING_MAX };
             return Ok(Working { _user: None, _tenant: self.wait_in(line, seats, precedence, until).await? });
         };
 
@@ -209,7 +210,7 @@ impl QueuePlace {
         let of_user = self.wait_in(line, seats, precedence, until).await?;
 
         // The request has had its turn, so it does not queue a second time behind a flood of system components.
-        let line = Line { pool: all, holder: &self.tenant, waiting_max: SYSTEM_WAITING_MAX };
+        let line = Line { pool: all, holder: &self.tenant, waiting_max: WAITING_MAX };
         let of_tenant = self.wait_in(line, of_user.amount(), Precedence::Begun, until).await?;
         Ok(Working { _user: Some(of_user), _tenant: of_tenant })
     }

@@ -1,7 +1,8 @@
-//! [`RefusalPacer`]: spaces out the 429 responses to requests that are over a limit.
+//! [`RefusalPacer`]: spaces out the responses with status 429.
 //!
-//! A client that ignores `Retry-After` sends its next request as soon as it has the answer. Refusing is cheap, but
-//! without a delay such clients would use all CPUs.
+//! A client that ignores `Retry-After` sends its next request as soon as it has the answer. A refusal costs about a
+//! quarter of a small write, so without a delay such clients would leave no CPU time to the work that has begun. While
+//! a refusal waits, it costs nothing and occupies a stream of its client.
 
 use std::time::Duration;
 
@@ -9,46 +10,47 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Time between two refusals.
-const INTERVAL: Duration = Duration::from_millis(2);
-/// The longest delay, which equals the shortest `Retry-After`.
-const DELAY_MAX: Duration = Duration::from_secs(1);
+/// Time between two refusals of a flood.
+const INTERVAL: Duration = Duration::from_millis(4);
+/// After a calm time, this many refusals are sent at once.
+const BURST: u32 = 500;
 /// The most refusals that wait, which limits their memory. Further refusals are sent at once.
 const WAITING_MAX: usize = 4_096;
 
 #[derive(Debug)]
 pub(super) struct RefusalPacer {
-    /// When the next refusal may be sent.
-    next: Mutex<Option<Instant>>,
+    /// When all refusals so far would have been sent, without a burst.
+    paid_at: Mutex<Option<Instant>>,
     waiting: Semaphore,
 }
 
 impl RefusalPacer {
     pub(super) const fn new() -> Self {
-        Self { next: Mutex::new(None), waiting: Semaphore::const_new(WAITING_MAX) }
+        Self { paid_at: Mutex::new(None), waiting: Semaphore::const_new(WAITING_MAX) }
     }
 
-    /// Completes when the refusal of a request that has taken `elapsed` so far may be sent.
-    pub(super) async fn wait_for_turn(&self, elapsed: Duration) {
-        // A request that has waited in a queue has slowed its client down already, and is near its timeout.
-        if elapsed >= DELAY_MAX {
-            return;
-        }
+    /// Completes when a refusal may be sent, and at `latest` in any case.
+    pub(super) async fn wait_for_turn(&self, latest: Instant) {
         let Ok(_waiting) = self.waiting.try_acquire() else { return };
 
         let now = Instant::now();
-        let due = self.reserve(now);
-        if due > now {
-            tokio::time::sleep_until(due).await;
+        let delay = self.reserve(now, latest.saturating_duration_since(now));
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
         }
     }
 
-    /// Reserves the time at which a refusal that is ready `now` is sent.
-    fn reserve(&self, now: Instant) -> Instant {
-        let mut next = self.next.lock();
-        let due = next.unwrap_or(now).clamp(now, now + DELAY_MAX);
-        *next = Some(due + INTERVAL);
-        due
+    /// Returns how long a refusal that is ready `now` waits. One that cannot wait for its turn does not take a turn, so
+    /// the delays end soon after the flood.
+    fn reserve(&self, now: Instant, delay_max: Duration) -> Duration {
+        let mut paid_at = self.paid_at.lock();
+        let next = paid_at.unwrap_or(now).max(now) + INTERVAL;
+        let delay = (next - now).saturating_sub(BURST * INTERVAL);
+
+        if delay <= delay_max {
+            *paid_at = Some(next);
+        }
+        delay.min(delay_max)
     }
 }
 
@@ -58,26 +60,29 @@ mod tests {
 
     use super::*;
 
+    const SECOND: Duration = Duration::from_secs(1);
+
     #[test]
     fn only_floods_are_delayed() {
         let refusals = RefusalPacer::new();
         let now = Instant::now();
-        let delays: Vec<Duration> = (0..1_000).map(|_| refusals.reserve(now) - now).collect();
-        assert_eq!(delays[..3], [Duration::ZERO, INTERVAL, 2 * INTERVAL]);
-        assert_eq!(delays.last(), Some(&DELAY_MAX));
+        let delays = Vec::from_iter((0..10_000).map(|_| refusals.reserve(now, SECOND)));
+        assert_eq!(delays[BURST as usize - 1..][..3], [Duration::ZERO, INTERVAL, 2 * INTERVAL]);
+        assert_eq!(delays.last(), Some(&SECOND));
 
-        let later = now + DELAY_MAX + INTERVAL;
-        assert_eq!(refusals.reserve(later), later);
+        assert_eq!(refusals.reserve(now + SECOND + INTERVAL, SECOND), Duration::ZERO);
     }
 
     #[tokio::test]
-    async fn a_limited_number_waits() {
+    async fn a_limited_number_waits_for_a_limited_time() {
         let refusals = RefusalPacer::new();
-        *refusals.next.lock() = Some(Instant::now() + 3_600 * DELAY_MAX);
-        assert!(refusals.wait_for_turn(Duration::ZERO).now_or_never().is_none());
-        assert!(refusals.wait_for_turn(DELAY_MAX).now_or_never().is_some());
+        let now = Instant::now();
+        let far = now + 3_600 * SECOND;
+        *refusals.paid_at.lock() = Some(far);
+        assert!(refusals.wait_for_turn(far).now_or_never().is_none());
+        assert!(refusals.wait_for_turn(now).now_or_never().is_some());
 
         refusals.waiting.forget_permits(WAITING_MAX);
-        assert!(refusals.wait_for_turn(Duration::ZERO).now_or_never().is_some());
+        assert!(refusals.wait_for_turn(far).now_or_never().is_some());
     }
 }
