@@ -12,11 +12,14 @@ use tokio::runtime::Builder;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
+use super::FACTOR;
 use super::kind::{Kind, Outcome, Reading};
 use crate::client::Client;
 
-/// These connections carry more requests than a replica lets wait. With more, the requests that the clients' thread
-/// cannot keep up with would time out in its own queue.
+/// The connections carry what the replicas serve in this time, which is longer than a request may wait. What the clients
+/// would send beyond that is held back by HTTP/2's limit of streams.
+const CARRIED: Duration = Duration::from_secs(6);
+/// The fewest connections, for requests that are served slowly.
 const CONNECTIONS_PER_REPLICA: usize = 12;
 /// Watches stay open, and so need more.
 const WATCH_CONNECTIONS_PER_REPLICA: usize = 32;
@@ -101,20 +104,18 @@ impl Flood {
         Ok(f64::from(served) / began.elapsed().as_secs_f64())
     }
 
-    /// Sends `rate` requests per second for `time`, whatever becomes of them, and waits for the end of each.
-    pub(super) async fn offer(&self, rate: f64, time: Duration, reading: Reading) -> Result<Tally> {
+    /// Sends a multiple of `peak` requests per second for `time`, whatever becomes of them, and waits for the end of each.
+    pub(super) async fn offer(&self, peak: f64, time: Duration, reading: Reading) -> Result<Tally> {
         let flood = self.clone();
         run_on_own_thread(async move || {
-            let stays_open = matches!(flood.kind, Kind::UnreadWatches | Kind::Reconnects);
-            let count = if stays_open { WATCH_CONNECTIONS_PER_REPLICA } else { CONNECTIONS_PER_REPLICA };
-            let connections = flood.connect(reading, count).await?;
+            let connections = flood.connect(reading, flood.count_connections(peak)).await?;
             let mut requests = JoinSet::new();
             let mut tally = Tally::default();
 
             let began = Instant::now();
             let mut offered = 0;
             while began.elapsed() < time {
-                let due = (began.elapsed().as_secs_f64() * rate) as usize;
+                let due = (began.elapsed().as_secs_f64() * FACTOR * peak) as usize;
                 for turn in offered..due {
                     let connection = &connections[turn % connections.len()];
                     match Arc::clone(&connection.streams).try_acquire_owned() {
@@ -136,6 +137,16 @@ impl Flood {
             Ok(tally)
         })
         .await
+    }
+
+    /// Returns the number of connections to each replica.
+    fn count_connections(&self, peak: f64) -> usize {
+        if matches!(self.kind, Kind::UnreadWatches | Kind::Reconnects) {
+            return WATCH_CONNECTIONS_PER_REPLICA;
+        }
+
+        let streams = (peak * CARRIED.as_secs_f64()) as usize;
+        streams.div_ceil(self.replicas.len() * STREAMS_PER_CONNECTION).max(CONNECTIONS_PER_REPLICA)
     }
 
     fn send(

@@ -50,7 +50,7 @@ impl Form {
     const fn times(self) -> Times {
         let (peak, overload, timeout) = match self {
             Self::Sample => (1, 3, LIMIT.as_secs()),
-            Self::Long => (4, 15, 10),
+            Self::Long => (8, 15, 10),
         };
         Times {
             peak: Duration::from_secs(peak),
@@ -200,7 +200,7 @@ async fn read_term(cluster: &Cluster, id: u16) -> Result<u64> {
 async fn overload(flood: &Flood, peak: f64, times: &Times, owners: &[Client]) -> Result<(Tally, Goodput)> {
     let counted = times.overload - times.settled();
     if flood.kind != Kind::UnreadWatches {
-        let tally = flood.offer(FACTOR * peak, times.overload, Reading::All).await?;
+        let tally = flood.offer(peak, times.overload, Reading::All).await?;
         let served = tally.served.iter().filter(|at| (times.settled()..times.overload).contains(*at)).count();
         return Ok((tally, Goodput { peak, overloaded: served as f64 / counted.as_secs_f64() }));
     }
@@ -208,10 +208,8 @@ async fn overload(flood: &Flood, peak: f64, times: &Times, owners: &[Client]) ->
     let watchers = Watchers::default();
     let measure = async {
         let undisturbed = watchers.measure_rate(times.peak / 2).await;
-        let (tally, overloaded) = tokio::join!(
-            flood.offer(FACTOR * peak, times.overload, Reading::Nothing),
-            watchers.measure_rate(times.overload),
-        );
+        let (tally, overloaded) =
+            tokio::join!(flood.offer(peak, times.overload, Reading::Nothing), watchers.measure_rate(times.overload),);
         Ok((tally?, Goodput { peak: undisturbed, overloaded }))
     };
     tokio::select! {
