@@ -24,6 +24,8 @@ pub(super) const SHARE_BYTES_MIN: i64 = 128 << 10;
 const TENANTS_AT_ONCE: i64 = 4;
 /// Heartbeats come from every node all the time, and a node whose heartbeats are refused loses its Pods.
 const HEARTBEAT_SHARES: i64 = 4;
+/// For beginning deletions. With its other reserve for deletions, a tenant still leaves a share of the common one.
+const BEGINNING_SHARES: i64 = 2;
 /// The most that upkeep adds to an object. The last status of a Pod may have 12 KiB of termination messages.
 const GROWTH_BYTES_MAX: i64 = 32 << 10;
 
@@ -58,13 +60,23 @@ impl Chore {
         reserves.draw(&draws, capacity, now).is_ok()
     }
 
+    /// Returns the bytes for which the demand has no draw: it lets a deletion begin without one. On a full disk they
+    /// count, because they are a further copy of the object.
+    fn count_beginnings(&self) -> [i64; Reserve::ALL.len()] {
+        let mut draws = [0; Reserve::ALL.len()];
+        draws[Reserve::Deletions as usize] = self.demand.written_bytes - self.demand.draws.iter().sum::<i64>();
+        draws
+    }
+
     /// Draws on the reserves of all tenants. Returns whether they had room.
+    ///
+    /// A large object counts as half a share at most. Its tenant waits for its full size, and must not make the others
+    /// wait too.
     pub(super) fn draw_on_common(&self, reserves: &mut Overdraft, now: Instant) -> bool {
-        // The demand lets a deletion begin without a draw, so that no other write of the tenant can delay it. Here its
-        // bytes count: they are a further copy of the object.
-        let mut draws = self.demand.draws;
-        draws[Reserve::Deletions as usize] += self.demand.written_bytes - self.demand.draws.iter().sum::<i64>();
-        Self::draw(reserves, draws, self.share() * TENANTS_AT_ONCE, now)
+        let share = self.share();
+        let beginnings = self.count_beginnings();
+        let draws = std::array::from_fn(|reserve| (self.demand.draws[reserve] + beginnings[reserve]).min(share / 2));
+        Self::draw(reserves, draws, share * TENANTS_AT_ONCE, now)
     }
 }
 
@@ -72,8 +84,8 @@ impl Chore {
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     overdraft: Overdraft,
-    /// A second set of reserves for [`Chore::withdraws`], so that other changes of Pods or Nodes cannot keep a failed
-    /// one in service.
+    /// A second set of reserves for [`Chore::withdraws`] and for beginning deletions, so that other changes of Pods or
+    /// Nodes cannot keep one in service.
     withdrawals: Overdraft,
     /// The shortage that the baseline of `overdraft` belongs to.
     episode: u64,
@@ -98,8 +110,9 @@ impl Upkeep {
             return false;
         }
 
-        Chore::draw(&mut self.overdraft, demand.draws, share, now)
-            || *withdraws && Chore::draw(&mut self.withdrawals, demand.draws, share, now)
+        let has_room = Chore::draw(&mut self.overdraft, demand.draws, share, now)
+            || *withdraws && Chore::draw(&mut self.withdrawals, demand.draws, share, now);
+        has_room && Chore::draw(&mut self.withdrawals, chore.count_beginnings(), share * BEGINNING_SHARES, now)
     }
 
     /// Whether the tenant's objects would have grown too much since the shortage began. Plain data has a lower ceiling,

@@ -153,10 +153,29 @@ fn marking_large_objects_for_deletion_is_paced() {
     }
 
     let marked = keys.iter().filter(|key| model.keep_up(&[put_record(key, &terminating(100_000))], SHORTAGE)).count();
-    assert_eq!(marked, 84);
+    assert_eq!(marked, 42);
 
     model.wait();
     assert!(model.keep_up(&[put_record(&keys[99], &terminating(100_000))], SHORTAGE));
+}
+
+#[test]
+fn deletions_of_one_tenant_stop_none_of_another() {
+    for (count, bytes) in [(4, 900_000), (400, 2_000)] {
+        let mut model = Model::with_objects();
+        let own = Vec::from_iter((0..count).map(|number| key("", "secrets", &format!("s{number}"))));
+        let foreign = Key::new("b", "", "pods", "default", "x").expect("a key");
+        model.apply(&put_record(&foreign, &object(1_000)));
+        for key in &own {
+            model.apply(&put_record(key, &object(bytes)));
+        }
+
+        let marked = own.iter().filter(|key| model.keep_up(&[put_record(key, &terminating(bytes))], EXHAUSTED)).count();
+        while model.keep_up(&[put_record(&own[0], &terminating(bytes))], EXHAUSTED) {}
+
+        assert!((1..count).contains(&marked), "{marked} of {count}");
+        assert!(model.keep_up(&[put_record(&foreign, &terminating(1_000))], EXHAUSTED), "{bytes} bytes");
+    }
 }
 
 #[test]
