@@ -4,6 +4,7 @@
 //! The *pool* limits the memory of all bodies on this replica. Each tenant has a *share* of it for itself, and beyond
 //! that draws on a *common part* that all tenants use.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -109,7 +110,11 @@ impl BodyReader {
             let extra_time = Duration::from_secs((received.bytes.len() / BYTES_PER_SECOND) as u64);
             let until = began + self.limits.whole + extra_time;
             let next = until.min(Instant::now() + self.limits.pause);
-            let frame = tokio::time::timeout_at(next, body.frame()).await;
+            let frame = tokio::select! {
+                biased;
+                frame = tokio::time::timeout_at(next, body.frame()) => frame,
+                never = received.end_reservation_at(began + RESERVATION_LASTS) => match never {},
+            };
             let Some(frame) = frame.map_err(|_| BodyError::TimedOut(self.limits))? else { break };
             let frame = frame.map_err(|error| BodyError::Broken(error.to_string()))?;
             let Ok(data) = frame.into_data() else { continue };
@@ -117,9 +122,6 @@ impl BodyReader {
             let length = received.bytes.len() + data.len();
             if length > bytes_max {
                 return Err(BodyError::TooLarge { bytes_max });
-            }
-            if began.elapsed() > RESERVATION_LASTS {
-                received.claim.shrink_to(received.bytes.capacity());
             }
             if length > received.bytes.capacity() {
                 // Announcing a length costs a client nothing, so the buffer grows only with the bytes that have
@@ -141,6 +143,15 @@ impl BodyReader {
 struct Received {
     bytes: Vec<u8>,
     claim: Claim,
+}
+
+impl Received {
+    /// From `at` on, keeps only the room for what has arrived.
+    async fn end_reservation_at(&mut self, at: Instant) -> Infallible {
+        tokio::time::sleep_until(at).await;
+        self.claim.shrink_to(self.bytes.capacity());
+        std::future::pending().await
+    }
 }
 
 impl AsRef<[u8]> for Received {
@@ -316,7 +327,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_slow_client_holds_at_most_the_room_for_an_object() {
         let cases = [(rude(), BODIES.size.common, 1), (rude(), 1 << 20, 1 << 20), (Holder::anonymous(), 1 << 20, 1)];
         for (holder, announced, held) in cases {
@@ -326,6 +337,9 @@ mod tests {
 
             assert!(futures::poll!(&mut reading).is_pending());
             assert_eq!(reader.pool.held_by(&holder), held);
+
+            assert!(tokio::time::timeout(RESERVATION_LASTS + Duration::from_secs(1), &mut reading).await.is_err());
+            assert_eq!(reader.pool.held_by(&holder), 1, "the reservation has ended");
         }
     }
 }
