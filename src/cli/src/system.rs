@@ -10,9 +10,13 @@ use quilt_host::tls::files::ReplicaFiles;
 /// Gives the files that root has written into a replica's data directory to the directory's owner. The service runs as
 /// that user, and could not open them otherwise.
 pub(crate) fn restore_owner(data_dir: &Path) -> anyhow::Result<()> {
-    let is_needed = rustix::process::geteuid().is_root() && ReplicaFiles::new(data_dir).bootstrap().exists();
+    if ReplicaFiles::new(data_dir).bootstrap().exists() { give_to_owner(data_dir) } else { Ok(()) }
+}
+
+/// Does what [`restore_owner`] does, also for a directory that has no replica yet.
+pub(crate) fn give_to_owner(data_dir: &Path) -> anyhow::Result<()> {
     match std::fs::metadata(data_dir) {
-        Ok(found) if is_needed && found.uid() != 0 => {
+        Ok(found) if rustix::process::geteuid().is_root() && found.uid() != 0 => {
             change_owner(data_dir, &format!("{}:{}", found.uid(), found.gid()))
         }
         _ => Ok(()),

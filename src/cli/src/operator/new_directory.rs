@@ -2,8 +2,9 @@
 //! directory, and `server.env`, the file with the replica's settings.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use anyhow::Context;
 use quilt_host::exit::{Failure, Hinted};
 use quilt_host::identity::Membership;
 use quilt_host::identity::names::{self, Wanted};
@@ -106,6 +107,37 @@ pub(super) fn require_free(data_dir: &Path, key: &KeyFile) -> anyhow::Result<()>
     Owner::read(data_dir, false).map(drop)
 }
 
+/// Marks a directory without a replica while a backup is read for it, which can take long. If the command is killed
+/// meanwhile, a start is refused, instead of creating an empty control plane.
+pub(super) struct RestoreMark {
+    /// The empty directories that are deleted when this is dropped.
+    created: Vec<PathBuf>,
+}
+
+impl RestoreMark {
+    pub(super) fn set(data_dir: &Path) -> anyhow::Result<Self> {
+        let mark = data_dir.join(quilt_storage::RESTORING);
+        let mut created = vec![mark.clone()];
+        created.extend((!data_dir.exists()).then(|| data_dir.to_owned()));
+
+        // The directories above it are not private, or the replica's user could not enter them.
+        let create = || {
+            data_dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+            quilt_durable::durable_directory(&mark)
+        };
+        create().with_context(|| format!("cannot create '{}'", mark.display()))?;
+        Ok(Self { created })
+    }
+}
+
+impl Drop for RestoreMark {
+    fn drop(&mut self) {
+        for directory in &self.created {
+            let _is_not_empty = std::fs::remove_dir(directory);
+        }
+    }
+}
+
 /// Returns the CAs and the digest of the admin key (the operator's API key), which a new replica needs. Fails if the
 /// backup lacks either.
 pub(super) fn require_keys<'a>(backup: &Backup, contents: &'a Contents) -> anyhow::Result<(&'a Authorities, &'a str)> {
@@ -165,5 +197,17 @@ mod tests {
         let after = files::read(&file).expect("reads");
         assert_eq!(after, "# mine\nQUILTD_LOG_KEEP=1GiB\nQUILTD_ID=4\nQUILTD_LISTEN=10.0.0.7:6443\n");
         std::fs::remove_dir_all(dir).expect("removed");
+    }
+
+    #[test]
+    fn a_start_is_refused_while_a_backup_is_read() -> anyhow::Result<()> {
+        let data_dir = std::env::temp_dir().join(format!("quiltd-marked-{}", uuid::Uuid::new_v4()));
+
+        let mark = RestoreMark::set(&data_dir)?;
+        assert!(identity::owner::settle_restore(&data_dir).is_err());
+
+        drop(mark);
+        assert!(!data_dir.exists(), "a restore that is refused leaves nothing");
+        Ok(())
     }
 }

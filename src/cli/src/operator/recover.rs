@@ -138,6 +138,8 @@ fn read<T: serde::de::DeserializeOwned>(file: &std::path::Path) -> anyhow::Resul
 
 fn open(data_dir: &std::path::Path) -> anyhow::Result<Home> {
     let home = Home::open(data_dir, data::identity(data_dir)?).context("the data directory cannot be used")?;
+    // Opening writes files, which must not stay root's if the command is killed.
+    crate::system::restore_owner(data_dir)?;
     home.require_state()?;
     Ok(home)
 }

@@ -28,7 +28,7 @@ use quilt_storage::{Home, HomeError, Identity};
 use serde_json::{Value, json};
 
 use super::backup::{Backup, Contents, read_key};
-use super::new_directory::{self, Addresses};
+use super::new_directory::{self, Addresses, RestoreMark};
 use super::snapshot::Store;
 use crate::confirm::Confirm;
 use crate::format::Output;
@@ -186,7 +186,7 @@ impl ReplicaRestore<'_> {
         }
         add_files(staged.path())?;
         // The replica has to be able to finish the restore after a power cut.
-        crate::system::restore_owner(self.data_dir)?;
+        crate::system::give_to_owner(self.data_dir)?;
         let done = staged.commit()?;
 
         let aside = quilt_storage::previous_data_dir(self.data_dir, self.epoch.number);
@@ -208,7 +208,8 @@ impl Restore {
         }
         output::note(&format!("backup: {}", backup.describe()));
 
-        if !self.dry_run {
+        let was_interrupted = !self.dry_run && quilt_storage::has_pending_restore(dir);
+        if was_interrupted {
             quilt_storage::finish_restore(dir).map_err(|error| refusal(error.into()))?;
         }
 
@@ -216,6 +217,11 @@ impl Restore {
         let has_keys = ReplicaFiles::new(dir).bootstrap().exists();
         let (key, existing) = match given {
             Some(key) if !has_keys || self.target.initial_cluster.is_empty() => {
+                if was_interrupted {
+                    let error =
+                        format!("an earlier restore into '{}' had taken effect, and is now finished", dir.display());
+                    return Err(Failure::Refused(error)).hint("start the replica");
+                }
                 new_directory::require_free(dir, &key)?;
                 (key, None)
             }
@@ -225,6 +231,7 @@ impl Restore {
             }
         };
 
+        let mark = (existing.is_none() && !self.dry_run).then(|| RestoreMark::set(dir)).transpose()?;
         let contents = backup.contents(&key, Some(dir))?;
         if existing.is_none() {
             new_directory::require_keys(&backup, &contents)?;
@@ -255,6 +262,7 @@ impl Restore {
             return self.output.show(&plan.summary(), print_plan);
         }
 
+        drop(mark);
         let summary = plan.apply(|staged| {
             // The file marks a trial restore, which only reads the backup bucket.
             if self.rehearsal {
