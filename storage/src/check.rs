@@ -82,11 +82,12 @@ pub fn check(dir: &Path) -> Result<Report, HomeError> {
     // Only a replica that has never voted creates a state, and it cannot fetch one instead.
     let state_home = holder_of("state");
     let is_new = log.is_some_and(|log| log.is_empty());
-    if is_new && is_state_unborn(&state_home, &log_dir) {
-        return Ok(report);
-    }
-    let remedy = if is_new { Remedy::Replace } else { Remedy::Start };
-    let applied = check_state(&state_home, remedy, &mut report).map_err(io_error(&state_home))?;
+    let applied = if is_new && is_state_unborn(&state_home, &log_dir) {
+        Some(0)
+    } else {
+        let remedy = if is_new { Remedy::Replace } else { Remedy::Start };
+        check_state(&state_home, remedy, &mut report).map_err(io_error(&state_home))?
+    };
 
     let snapshot = check_snapshot(&holder_of("snapshots"), &stored, &mut report)?;
     if let Some(log) = log {

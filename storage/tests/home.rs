@@ -380,6 +380,14 @@ fn the_offline_check_refuses_what_a_start_refuses() {
     assert_eq!(check(&dir).unwrap().remedy, Remedy::Replace);
     predict("without log and state");
 
+    // Raft refuses this one, after the directory has been opened.
+    copy_tree(&late, &dir);
+    for part in ["log", "state", "members"] {
+        std::fs::rename(dir.join(part), dir.join(part).with_extension("removed")).unwrap();
+    }
+    assert_eq!(check(&dir).unwrap().remedy, Remedy::Replace, "only a snapshot is left");
+    std::fs::remove_dir_all(&dir).unwrap();
+
     for part in ["log", "state"] {
         copy_tree(&late, &dir);
         std::fs::remove_dir_all(dir.join(part)).unwrap();
