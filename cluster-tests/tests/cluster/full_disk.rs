@@ -87,7 +87,7 @@ async fn attach_shim(cluster: &mut Cluster, id: u16) -> Result<()> {
 }
 
 fn refuses_writes(status: &Value) -> bool {
-    text(&status["summary"]).contains("writes are refused")
+    text(&status["summary"]).contains("new objects are refused")
 }
 
 async fn fill_the_only_disk(cluster: &Cluster) -> Result<()> {

@@ -90,7 +90,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: The disk of a replica is full. quiltd status names it, and says whether writes are refused.
+          summary: The disk of a replica is full. quiltd status names it, and says whether new objects are refused.
           runbook: docs/operate/recovery.md#a-disk-is-full
 
       - alert: QuiltdClockWrong

@@ -146,6 +146,7 @@ pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'stati
     };
 
     let silent: Vec<String> = status.silent_voters.iter().map(ToString::to_string).collect();
+    let misses_voters = matches!(contact, Contact::Held | Contact::Stalled) && !silent.is_empty();
     let degraded = match silent.as_slice() {
         [one] => format!("degraded: replica {one} does not answer replica {id}"),
         more => format!("degraded: replicas {} do not answer replica {id}", more.join(", ")),
@@ -162,10 +163,7 @@ pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'stati
         ("stalled", own(matches!(contact, Contact::Stalled | Contact::Hung), stalled)),
         ("no_leader", own(!contact.has_leader(), format!("no leader: replica {id} has no contact with a majority"))),
         ("behind", own(contact == Contact::Behind, format!("replica {id} is far behind the leader"))),
-        (
-            "degraded",
-            own(contact == Contact::Held && !silent.is_empty(), degraded).into_iter().chain(unready).collect(),
-        ),
+        ("degraded", own(misses_voters, degraded).into_iter().chain(unready).collect()),
         ("certificate", certificates::alarms(document, validity::now())),
         ("sni_certificate", of_members(|about| &about.sni_alarms)),
         ("audit", of_members(|about| about.audit_alarm.as_slice())),
@@ -204,7 +202,7 @@ fn summary(status: &Status, claims: Option<&ClaimBackups>) -> String {
             format!(
                 "{verdict}: replica {leader} leads {voters} (term {term}), {} tolerated{}{}",
                 counted(status.failures_tolerated, "failure", "failures"),
-                if status.refuses_writes { "; writes are refused, because a disk is nearly full" } else { "" },
+                if status.refuses_writes { "; new objects are refused, because a disk is nearly full" } else { "" },
                 risk.map(|risk| format!("; {risk}")).unwrap_or_default(),
             )
         }
@@ -296,6 +294,10 @@ mod tests {
             assert!(document["summary"].as_str().is_some_and(|text| text.starts_with(summary)), "{document}");
             assert_eq!(document["alarms"], json!(Vec::from_iter(alarm)));
         }
+
+        // Starting the silent replica may be what ends the stall.
+        let stalled = Status { contact: Contact::Stalled, silent_voters: vec![ReplicaId(2)], ..healthy };
+        assert_eq!(json!(document(&stalled))["alarms"][1], "degraded: replica 2 does not answer replica 1");
         replica.shutdown().await;
     }
 
