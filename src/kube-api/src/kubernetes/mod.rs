@@ -42,6 +42,7 @@ use http::uri::Authority;
 use http::{HeaderMap, Method, Response};
 use parking_lot::Mutex;
 use quilt_objects::kinds::{Kind, Verb};
+use quilt_shares::Holder;
 
 pub(crate) use self::forward::PROXIED;
 pub(crate) use self::verbs::watch::WATCH_EVENTS;
@@ -163,7 +164,7 @@ impl Objects {
         permit: &Permit,
         feed: &mut Option<Box<Feed>>,
     ) -> Result<Response<Body>, Problem> {
-        request.api.replica.refuse_if_aside()?;
+        request.api.replica.refuse_if_aside().map_err(|_| Problem::aside())?;
 
         let Parts { method, uri, .. } = parts;
         match self {
@@ -285,8 +286,9 @@ async fn receive_and_run(
         request.place = permit.place().cloned().map(Box::new);
     }
     let seat = permit.begin_with_body(body.len()).await?;
-    if let Some(in_progress) = request.in_progress.upgrade() {
-        *in_progress.seat.lock() = seat;
+    match request.in_progress.upgrade() {
+        Some(in_progress) if keeps_seats(&request.kind, &subresource) => *in_progress.seat.lock() = seat,
+        _ => drop(seat),
     }
 
     let mut starts = 1;
@@ -312,6 +314,15 @@ async fn receive_and_run(
             (response, None) => return response,
         }
     }
+}
+
+/// Whether a request keeps its seats while it runs. One that waits for a node does not, or a hung node would stop all
+/// requests of its sender. The operators share their seats across all clusters, so they keep none while a tenant's
+/// conversion webhook may make them wait.
+fn keeps_seats(kind: &Kind, subresource: &str) -> bool {
+    let waits_for_node = matches!(subresource, "log" | "exec" | "attach" | "portforward");
+    let is_shared_wait = kind.has_webhook() && crate::gate::holder() == Holder::operators();
+    !waits_for_node && !is_shared_wait
 }
 
 /// Whether `problem` is caused by the request itself, and not by the load or a failure of the control plane.

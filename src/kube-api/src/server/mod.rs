@@ -118,8 +118,12 @@ impl Server {
         // of the connection, and hold up the other requests there.
         let rest = unread.take().filter(|_| must_discard);
         let mut response = measured.finish(response);
-        if response.status() == StatusCode::TOO_MANY_REQUESTS {
-            Box::pin(self.api.limits.delay_refusal(arrived_at, self.find_timeout(&uri))).await;
+
+        // The URI may be large, and no pool counts it any more.
+        let timeout = (response.status() == StatusCode::TOO_MANY_REQUESTS).then(|| self.find_timeout(&uri));
+        drop(uri);
+        if let Some(timeout) = timeout {
+            Box::pin(self.api.limits.delay_refusal(arrived_at, timeout)).await;
         }
         if let Some(rest) = rest {
             let must_close = discard(rest).await;

@@ -201,6 +201,27 @@ async fn plane_with(options: ApiOptions) -> Plane {
     plane
 }
 
+/// More requests than the operators have seats for wait for a node that never answers, and another one is still served.
+#[tokio::test]
+async fn a_hung_node_takes_no_seats() {
+    const WAITING: usize = 100;
+    let plane = plane(Some(Pair::new().credential())).await;
+    let hung = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    announce(&plane, hung.local_addr().expect("an address"), &Pair::new().sha256()).await;
+
+    let path = format!("{PODS}/p/log");
+    let logs = futures::future::select_all((0..WAITING).map(|_| Box::pin(plane.get(&path))));
+    let get_meanwhile = async {
+        let connections: Vec<_> = stream::iter(0..WAITING).then(|_| hung.accept()).collect().await;
+        (plane.get(&format!("{PODS}/p")).await, connections)
+    };
+
+    tokio::select! {
+        (log, ..) = logs => panic!("a request for the log has ended first, with {}", log.status),
+        (pod, _connections) = get_meanwhile => assert_eq!(pod.status, 200),
+    }
+}
+
 /// The node gets all parameters over a connection with mutual authentication, and the client gets its response as plain
 /// text. A container that the node does not have is a 404.
 #[tokio::test]

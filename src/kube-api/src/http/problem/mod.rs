@@ -264,6 +264,12 @@ impl Problem {
         Status::unavailable(message).into()
     }
 
+    /// 503 of a replica that has stepped aside.
+    #[must_use]
+    pub fn aside() -> Self {
+        Self::unavailable("this replica has stepped aside, because its disk is full: use another replica")
+    }
+
     /// 504 for a resourceVersion that this replica did not reach in time.
     pub(crate) fn version_ahead(asked: u64, current: u64) -> Self {
         Status::version_ahead(asked, current).into()
