@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::key::Key;
 use crate::revision::Revision;
-use crate::state::{Compare, Delete, DeleteRange, Op, Outcome, Put, Txn, compare, op, outcome};
+use crate::state::{Compare, Delete, DeleteRange, Op, Outcome, Put, Record, Txn, compare, op, outcome};
 
 impl Compare {
     /// The condition that the key's latest version is exactly `revision`.
@@ -92,6 +92,14 @@ impl Txn {
     #[must_use]
     pub fn by(self, user: impl Into<String>) -> Self {
         Self { user: user.into(), ..self }
+    }
+}
+
+impl Record {
+    /// Returns the size of the object. Of a Secret, nearly all is in the sealed part.
+    #[must_use]
+    pub fn count_bytes(&self) -> usize {
+        self.value.len() + self.sealed.len()
     }
 }
 

@@ -37,7 +37,7 @@ impl Written {
     pub(crate) fn note(&self, events: &[Arc<Event>]) {
         let mut since_last = self.since_last.lock();
         for event in events {
-            let record = event.record.as_ref().map_or(0, |record| record.value.len() + record.sealed.len());
+            let record = event.record.as_ref().map_or(0, |record| record.count_bytes());
             let bytes = ROW_OVERHEAD_BYTES + (event.key.bytes().len() + record) as u64;
             let cluster = event.key.cluster();
 

@@ -250,9 +250,7 @@ pub(crate) struct Hub {
 
 /// Estimates the memory that an event takes in the ring.
 fn estimate_bytes(event: &Event) -> usize {
-    let value = |record: &Option<Arc<quilt_proto::Record>>| {
-        record.as_ref().map_or(0, |record| record.value.len() + record.sealed.len())
-    };
+    let value = |record: &Option<Arc<quilt_proto::Record>>| record.as_ref().map_or(0, |record| record.count_bytes());
     EVENT_OVERHEAD_BYTES + event.key.bytes().len() + value(&event.record) + value(&event.previous)
 }
 

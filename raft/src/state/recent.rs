@@ -169,7 +169,7 @@ impl Recent {
 
     /// Caches a record that was read at revision `at`, if it is small.
     pub(crate) fn keep(&self, key: &Key, record: &Record, at: Revision) {
-        if record.value.len() + record.sealed.len() <= RECORD_BYTES_MAX {
+        if record.count_bytes() <= RECORD_BYTES_MAX {
             self.records.insert(key, record.clone(), at);
         }
     }

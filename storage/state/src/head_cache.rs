@@ -47,7 +47,7 @@ struct CachedHead {
 
 impl CachedHead {
     fn size(&self) -> usize {
-        self.key.len() + self.head.record.value.len() + self.head.record.sealed.len() + OVERHEAD_BYTES
+        self.key.len() + self.head.record.count_bytes() + OVERHEAD_BYTES
     }
 }
 

@@ -215,7 +215,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
         let mut page = Page::default();
         let mut bytes = 0;
         page.more = self.visit(prefix, after, |key, record| {
-            bytes += record.value.len();
+            bytes += record.count_bytes();
             page.records.push((key, record));
             if page.records.len() >= limit.records || bytes >= limit.bytes {
                 ControlFlow::Break(())

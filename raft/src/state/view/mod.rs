@@ -92,7 +92,7 @@ fn scan_with_pending(
         }
 
         for (key, record) in records {
-            bytes += record.value.len();
+            bytes += record.count_bytes();
             merged.records.push((key, record));
             if merged.records.len() >= limit.records || bytes >= limit.bytes {
                 merged.more = true;
@@ -300,7 +300,7 @@ impl View {
             let (next, upto) = self.read(cluster, reached, |view| view.changes(cluster, reached, count))?;
 
             let records = next.iter().flat_map(|event| event.record.iter().chain(&event.previous));
-            bytes += records.map(|record| record.value.len() + record.sealed.len()).sum::<usize>();
+            bytes += records.map(|record| record.count_bytes()).sum::<usize>();
             events.extend(next);
             if upto >= self.revision || events.len() >= limit || bytes >= EVENT_BYTES_MAX {
                 return Ok((events, upto));

@@ -392,7 +392,7 @@ impl<'a> ChangeReader<'a> {
 
     fn read_record(&mut self, key: &Key, at: Revision) -> Result<Option<Record>, ReadError> {
         let record = self.view.at(at)?.get(key)?;
-        self.work += record.as_ref().map_or(0, measure_record) / READ_BYTES_PER_WORK;
+        self.work += record.as_ref().map_or(0, Record::count_bytes) / READ_BYTES_PER_WORK;
         Ok(record)
     }
 
@@ -410,7 +410,7 @@ impl<'a> ChangeReader<'a> {
             versions = [Some(common.omit_from(old)?), Some(common.omit_from(new)?)];
         }
 
-        let bytes: usize = versions.iter().flatten().map(measure_record).sum();
+        let bytes: usize = versions.iter().flatten().map(Record::count_bytes).sum();
         let parsed: usize = versions.iter().flatten().map(|record| parsed_bytes(&record.value)).sum();
         let has_fields = versions[1].is_some() && (versions[0].is_some() || self.query.created);
         let is_affordable = parsed <= COMPARED_BYTES_MAX && self.compares_large_objects;
@@ -442,8 +442,4 @@ impl<'a> ChangeReader<'a> {
         self.work += found.bytes + found.list_work;
         Ok(found.changes)
     }
-}
-
-fn measure_record(record: &Record) -> usize {
-    record.value.len() + record.sealed.len()
 }

@@ -382,6 +382,28 @@ async fn lists_beyond_the_seats_are_refused_for_every_sender() {
     }
 }
 
+/// Nearly all of a Secret is stored sealed. Those bytes make a list long too, so that it takes the seats of one.
+#[tokio::test]
+async fn a_few_large_secrets_are_a_long_list() {
+    const SECRETS: &str = "/clusters/c1/api/v1/namespaces/default/secrets";
+    let plane = limited_plane(json!({"enabled": false})).await;
+    for number in 0..10 {
+        let secret = json!({"metadata": {"name": format!("s{number}")}, "stringData": {"text": "x".repeat(40 << 10)}});
+        plane.post(SECRETS, &secret).await.expect(201);
+    }
+
+    let path = format!("{SECRETS}?timeout=1ms");
+    let list = |_| plane.send(Plane::request(Method::GET, &path).body(Body::empty()).expect("a request"));
+    // There are seats for so many reads, and room for their responses. On a busy host they can time out instead.
+    for _ in 0..100 {
+        let lists = futures::future::join_all((0..12).map(list)).await;
+        if lists.iter().any(|list| list.status() == 429) {
+            return;
+        }
+    }
+    panic!("any number of lists begins");
+}
+
 /// If no settings for rate limits are stored, as in a control plane that was upgraded, no request is counted.
 #[tokio::test]
 async fn without_settings_nothing_is_counted() {

@@ -119,7 +119,7 @@ pub(crate) async fn get(
         let key = listing.objects.keys().find(|key| id.ends_with(key.parts().name) && listing_id(key) == id);
         let key = if id == OWN_NODE { Some(&own) } else { key };
         let found = key.map(|key| view.get(key)).transpose()?.flatten().zip(key);
-        bytes += found.as_ref().map_or(0, |(record, _)| record.value.len() + record.sealed.len());
+        bytes += found.as_ref().map_or(0, |(record, _)| record.count_bytes());
         if index > 0 && bytes > max_bytes {
             break;
         }

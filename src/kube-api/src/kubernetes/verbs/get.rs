@@ -48,12 +48,12 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
         );
     };
 
-    let is_large = record.value.len() > gate::LARGE_RESPONSE_BYTES;
+    let is_large = record.count_bytes() > gate::LARGE_RESPONSE_BYTES;
     let record = if is_large { Box::pin(take_room(request, &view, &key, record)).await? } else { record };
 
     let record = request.converted(key, record).await?;
     let renderer = Renderer::new(request, form, include_object);
-    let mut json = BytesMut::with_capacity(record.value.len() + 128);
+    let mut json = BytesMut::with_capacity(record.count_bytes() + 128);
     renderer.object(&record, &mut json)?;
     json.extend_from_slice(b"\n");
     respond(StatusCode::OK, form.encoding, json.freeze())
@@ -62,7 +62,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
 /// Waits until the response has room, and returns the record. The request keeps its seats meanwhile, so that a flood of
 /// such requests is refused for lack of seats, before each has read its object.
 async fn take_room(request: &KubeRequest, view: &View, key: &Key, record: Record) -> Result<Record, Problem> {
-    let mut taking = pin!(gate::take_room(record.value.len(), Instant::now() + request.deadline / 4));
+    let mut taking = pin!(gate::take_room(record.count_bytes(), Instant::now() + request.deadline / 4));
     if let Some(taken) = taking.as_mut().now_or_never() {
         taken?;
         return Ok(record);

@@ -288,7 +288,7 @@ impl ListReader {
         let page = self.read_page(limit).await?;
 
         // The buffer is allocated at once, because growing it would copy the page several times.
-        let stored_bytes: usize = page.records.iter().map(|(_, record)| record.value.len() + 1).sum();
+        let stored_bytes: usize = page.records.iter().map(|(_, record)| record.count_bytes() + 1).sum();
         let mut out = BytesMut::with_capacity(stored_bytes + TAIL_BYTES);
         self.select(&page, limit, |reader, _, record| {
             if reader.has_items {
@@ -412,7 +412,7 @@ impl ListReader {
         loop {
             let page = self.view.scan(&self.prefix, after.as_ref(), PAGE)?;
             count += page.records.len() as u64;
-            bytes += page.records.iter().map(|(_, record)| record.value.len()).sum::<usize>();
+            bytes += page.records.iter().map(|(_, record)| record.count_bytes()).sum::<usize>();
             match page.records.last() {
                 Some(_) if page.more && bytes > COUNT_BYTES_MAX => return Ok(None),
                 Some((key, _)) if page.more => after = Some(key.clone()),

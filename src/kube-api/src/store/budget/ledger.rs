@@ -49,7 +49,7 @@ impl Amounts {
     }
 
     pub(super) fn of_record(key: &Key, record: &Record) -> Self {
-        Self::of_object(key, record.value.len() + record.sealed.len())
+        Self::of_object(key, record.count_bytes())
     }
 
     pub(super) const fn bytes(self) -> i64 {

@@ -274,7 +274,7 @@ impl Contents {
                 break;
             }
 
-            bytes += entry.record.value.len();
+            bytes += entry.record.count_bytes();
             records.push((key.clone(), entry.record.clone()));
             if records.len() >= limit.records || bytes >= limit.bytes {
                 return Some(Page { records, more: true });
@@ -345,7 +345,7 @@ impl Contents {
 }
 
 fn weigh(key: &Key, record: &Record) -> usize {
-    RECORD_BYTES + key.bytes().len() + record.value.len() + record.sealed.len()
+    RECORD_BYTES + key.bytes().len() + record.count_bytes()
 }
 
 /// Copies a record, so that the cache keeps no memory alive that counts against the request which has read it.

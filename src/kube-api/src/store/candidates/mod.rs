@@ -174,7 +174,7 @@ impl Candidates {
         let mut keys = batch.keys[batch.keys.partition_point(|key| Some(key) <= after)..].iter();
         for key in keys.by_ref() {
             let Some(record) = get(key)? else { continue };
-            bytes += record.value.len();
+            bytes += record.count_bytes();
             records.push((key.clone(), record));
             if records.len() >= limit.records || bytes >= limit.bytes {
                 break;

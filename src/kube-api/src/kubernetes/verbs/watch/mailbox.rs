@@ -113,7 +113,7 @@ pub(super) fn before(revision: Revision) -> Revision {
 /// Estimates the memory that an event keeps alive.
 pub(super) fn weigh(event: &Event) -> usize {
     let records = event.record.iter().chain(&event.previous);
-    CHANGE_OVERHEAD_BYTES + records.map(|record| record.value.len() + record.sealed.len()).sum::<usize>()
+    CHANGE_OVERHEAD_BYTES + records.map(|record| record.count_bytes()).sum::<usize>()
 }
 
 /// The feed's end of a mailbox. Dropping it closes the mailbox, so the watcher always notices when the feed stops
