@@ -14,6 +14,7 @@
 //! damaged/        the last damaged state
 //! damaged-log/    the last damaged log
 //! log.new/        a log that is being built: the first one, or the replacement of a damaged one
+//! restoring.begun/ empty: a restore into a directory without a replica has begun
 //! restoring/      a restore that is being built
 //! restoring.done/ a complete restore whose files are being moved into place
 //! ```
@@ -313,6 +314,20 @@ impl Home {
 
 /// Creates the directory if necessary, and locks it for this process.
 pub(crate) fn lock(dir: &Path) -> Result<File, HomeError> {
+    create_private(dir)?;
+
+    let path = dir.join("LOCK");
+    let lock = files::create_file(&path).map_err(io_error(&path))?;
+    match lock.try_lock() {
+        Ok(()) => Ok(lock),
+        Err(TryLockError::WouldBlock) => Err(HomeError::InUse(dir.into())),
+        Err(TryLockError::Error(source)) => Err(io_error(&path)(source).into()),
+    }
+}
+
+/// Creates a data directory if necessary. The directories above it are not private, or the replica's user could not
+/// enter them.
+pub(crate) fn create_private(dir: &Path) -> Result<(), HomeError> {
     if let Some(parent) = dir.parent() {
         std::fs::create_dir_all(parent).map_err(io_error(parent))?;
     }
@@ -326,14 +341,7 @@ pub(crate) fn lock(dir: &Path) -> Result<File, HomeError> {
         }
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(io_error(dir))?;
     }
-
-    let path = dir.join("LOCK");
-    let lock = files::create_file(&path).map_err(io_error(&path))?;
-    match lock.try_lock() {
-        Ok(()) => Ok(lock),
-        Err(TryLockError::WouldBlock) => Err(HomeError::InUse(dir.into())),
-        Err(TryLockError::Error(source)) => Err(io_error(&path)(source).into()),
-    }
+    Ok(())
 }
 
 /// Says why a directory without a log is not a new one: its replica has been a member, so it has lost its vote.

@@ -46,8 +46,9 @@ pub use format::{FORMAT, FormatError, Identity};
 pub use home::{Home, HomeError};
 pub use log::{Bounds, Completion, LogEngine, LogError, LogPosition, LogRecord, Loss, MemoryLog, RocksLog};
 pub use restore::{
-    RESTORING, RestoreOptions, StagedRestore, Verified, check_target as check_restore, finish as finish_restore,
-    is_pending as has_pending_restore, previous_data_dir, read as read_backup, restore, verify as verify_backup,
+    RESTORING, RestoreMark, RestoreOptions, StagedRestore, Verified, check_target as check_restore,
+    finish as finish_restore, is_pending as has_pending_restore, is_unfinished as has_unfinished_restore,
+    previous_data_dir, read as read_backup, restore, verify as verify_backup,
 };
 pub use snapshot::{Manifest, Snapshot, SnapshotError, SnapshotReceiver, Snapshots};
 pub use state::RocksStore;

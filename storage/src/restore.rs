@@ -29,7 +29,10 @@ use crate::state::{RocksStore, failed};
 /// The directory in which a restore is built.
 pub const RESTORING: &str = "restoring";
 
-/// The name of that directory once the restore has taken effect.
+/// The empty directory of a [`RestoreMark`].
+const BEGUN: &str = "restoring.begun";
+
+/// The name of [`RESTORING`] once the restore has taken effect.
 const DONE: &str = "restoring.done";
 
 /// The data of a replica, which a restore moves aside. The old identity goes first and the new one comes last: without
@@ -100,6 +103,36 @@ pub struct RestoreOptions<'a> {
     pub vote: Bytes,
 }
 
+/// Marks a directory without a replica, from before a backup is read for it until the restore takes effect. If the
+/// restore is killed meanwhile, a start finds it [unfinished](is_unfinished), and creates no empty control plane.
+#[derive(Debug)]
+pub struct RestoreMark {
+    /// The directories that are deleted when this is dropped, if they are empty. The mark of an earlier restore that was
+    /// killed is not among them.
+    created: Vec<PathBuf>,
+}
+
+impl RestoreMark {
+    /// # Errors
+    /// The directory has files and is not private, or the mark cannot be created.
+    pub fn set(dir: &Path) -> Result<Self, HomeError> {
+        let mark = dir.join(BEGUN);
+        let created = [&mark, dir].into_iter().filter(|path| !path.exists()).map(Path::to_owned).collect();
+
+        home::create_private(dir)?;
+        quilt_durable::durable_directory(&mark).map_err(io_error(&mark))?;
+        Ok(Self { created })
+    }
+}
+
+impl Drop for RestoreMark {
+    fn drop(&mut self) {
+        for directory in &self.created {
+            let _is_gone_or_not_empty = std::fs::remove_dir(directory);
+        }
+    }
+}
+
 /// A restore that is built, and has not changed the data directory yet.
 #[derive(Debug)]
 #[must_use = "a restore has no effect until it is committed"]
@@ -163,6 +196,12 @@ pub fn is_pending(dir: &Path) -> bool {
     dir.join(DONE).exists()
 }
 
+/// Whether a restore has begun, and has not taken effect.
+#[must_use]
+pub fn is_unfinished(dir: &Path) -> bool {
+    [BEGUN, RESTORING].iter().any(|name| dir.join(name).exists())
+}
+
 /// Finishes or deletes an interrupted restore in a locked directory.
 pub(crate) fn settle(dir: &Path) -> Result<(), HomeError> {
     // The files may belong to root. They only take space.
@@ -184,6 +223,9 @@ pub(crate) fn find_holder(dir: &Path, name: &str) -> PathBuf {
 fn move_into_place(dir: &Path) -> Result<(), HomeError> {
     let done = dir.join(DONE);
     if let Some(restored) = format::read(&done)? {
+        let mark = dir.join(BEGUN);
+        files::remove_dir(&mark).map_err(io_error(&mark))?;
+
         let aside = previous_data_dir(dir, restored.epoch);
         set_aside(dir, &aside).map_err(io_error(&aside))?;
 

@@ -1,12 +1,15 @@
 //! Backups are restored completely, and any damaged byte of one is detected.
 
+use std::fs::Permissions;
+use std::mem::ManuallyDrop;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
 use quilt_proto::{Entry, Key, Op, Revision, Txn};
 use quilt_state::{EpochOptions, Input, Machine, Payload, Position};
 use quilt_storage::{
-    Home, HomeError, Identity, LogEngine, RestoreOptions, backup, inspect_backup, previous_data_dir, restore,
-    verify_backup,
+    Home, HomeError, Identity, LogEngine, RestoreMark, RestoreOptions, backup, has_unfinished_restore, inspect_backup,
+    previous_data_dir, restore, verify_backup,
 };
 use tempfile::TempDir;
 
@@ -89,6 +92,28 @@ fn a_backup_is_restored() {
     let machine = Machine::open(Arc::new(home.state)).expect("opens");
     assert_eq!(machine.position(), Some(position));
     assert_eq!(machine.live_keys(), 49);
+}
+
+/// From its first step until it takes effect, a restore into a new directory is known to be unfinished, also after a
+/// second attempt has failed.
+#[test]
+fn the_mark_of_a_killed_restore_stays_until_one_takes_effect() {
+    let dir = TempDir::new().expect("a directory");
+    let file = dir.path().join("backup");
+    std::fs::write(&file, saved(&dir)).expect("writes");
+    let new = dir.path().join("new");
+    std::fs::create_dir(&new).expect("creates");
+    std::fs::set_permissions(&new, Permissions::from_mode(0o755)).expect("sets the usual mode");
+
+    let _killed = ManuallyDrop::new(RestoreMark::set(&new).expect("marks"));
+    drop(RestoreMark::set(&new).expect("marks again"));
+    assert!(has_unfinished_restore(&new));
+
+    let position = Position { index: 60, term: 3, leader: 0 };
+    let state = EpochOptions { revision: Revision::new(1_000), position, membership: "m".into(), forget: &|_| false };
+    let options = RestoreOptions { identity: identity(), epoch: 1_000, state, vote: "vote".into() };
+    restore(&file, &new, &options).expect("restores").commit().expect("commits");
+    assert!(!has_unfinished_restore(&new));
 }
 
 /// Any changed byte and any truncation of a backup is detected.

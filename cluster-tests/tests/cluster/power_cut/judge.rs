@@ -58,7 +58,7 @@ async fn check_before_start(scenario: Scenario, site: &mut Site, number: usize) 
         (Some(0), _) | (Some(NO_DATA), Scenario::FirstStart | Scenario::FirstStartOfThree | Scenario::Join) => Ok(()),
         (Some(1), _) if may_be_damaged && said.contains("hint: start the replica") => Ok(()),
         (Some(NO_DATA), Scenario::Restore) if !site.promises.is_restored => {
-            if host.data().join("restoring").exists() {
+            if ["restoring.begun", "restoring"].iter().any(|name| host.data().join(name).exists()) {
                 host.start()?;
                 let ended = host.process.wait_for_exit(LIMIT).await?;
                 ensure!(ended.status.code() == Some(REFUSED), "a start in half a restore: {}", ended.last_words);

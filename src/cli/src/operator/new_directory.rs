@@ -2,9 +2,8 @@
 //! directory, and `server.env`, the file with the replica's settings.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::Context;
 use quilt_host::exit::{Failure, Hinted};
 use quilt_host::identity::Membership;
 use quilt_host::identity::names::{self, Wanted};
@@ -15,6 +14,7 @@ use quilt_host::tls::files::{self, ReplicaFiles};
 use quilt_host::{identity, machine};
 use quilt_kube_api::control_plane::Authorities;
 use quilt_proto::ReplicaId;
+use quilt_storage::RestoreMark;
 
 use super::backup::{Backup, Contents};
 use crate::init::UNIT;
@@ -85,6 +85,18 @@ impl Addresses {
     }
 }
 
+/// Marks a directory into which a new replica can be restored. Any other is left for the restore to refuse.
+pub(super) fn mark_if_free(data_dir: &Path) -> anyhow::Result<Option<RestoreMark>> {
+    let is_free = find_part_of_replica(data_dir).is_none()
+        && !quilt_storage::has_pending_restore(data_dir)
+        && Owner::read(data_dir, false).is_ok();
+    Ok(is_free.then(|| RestoreMark::set(data_dir)).transpose()?)
+}
+
+fn find_part_of_replica(data_dir: &Path) -> Option<&'static str> {
+    ["identity", "log", "state", "bootstrap.json", "tls"].into_iter().find(|name| data_dir.join(name).exists())
+}
+
 /// Refuses a directory that has the data or the keys of a replica. Other files may be there, such as the backup, or a
 /// `root.key` with the same root key (the control plane's encryption key) as `key`.
 pub(super) fn require_free(data_dir: &Path, key: &KeyFile) -> anyhow::Result<()> {
@@ -94,9 +106,7 @@ pub(super) fn require_free(data_dir: &Path, key: &KeyFile) -> anyhow::Result<()>
         path.exists() && !present().is_ok_and(|present| present.fingerprint() == key.fingerprint())
     };
 
-    let used =
-        ["identity", "log", "state", "bootstrap.json", "tls"].into_iter().find(|name| data_dir.join(name).exists());
-    if let Some(name) = used.or_else(|| has_other_key().then_some("root.key")) {
+    if let Some(name) = find_part_of_replica(data_dir).or_else(|| has_other_key().then_some("root.key")) {
         let dir = data_dir.display();
         return Err(Failure::Refused(format!("directory '{dir}' is not empty: it has {name}"))).hint(
             "stop its replica and move its files aside, or choose another with --data-dir; to restore that replica in \
@@ -105,37 +115,6 @@ pub(super) fn require_free(data_dir: &Path, key: &KeyFile) -> anyhow::Result<()>
     }
 
     Owner::read(data_dir, false).map(drop)
-}
-
-/// Marks a directory without a replica while a backup is read for it, which can take long. If the command is killed
-/// meanwhile, a start is refused, instead of creating an empty control plane.
-pub(super) struct RestoreMark {
-    /// The empty directories that are deleted when this is dropped.
-    created: Vec<PathBuf>,
-}
-
-impl RestoreMark {
-    pub(super) fn set(data_dir: &Path) -> anyhow::Result<Self> {
-        let mark = data_dir.join(quilt_storage::RESTORING);
-        let mut created = vec![mark.clone()];
-        created.extend((!data_dir.exists()).then(|| data_dir.to_owned()));
-
-        // The directories above it are not private, or the replica's user could not enter them.
-        let create = || {
-            data_dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-            quilt_durable::durable_directory(&mark)
-        };
-        create().with_context(|| format!("cannot create '{}'", mark.display()))?;
-        Ok(Self { created })
-    }
-}
-
-impl Drop for RestoreMark {
-    fn drop(&mut self) {
-        for directory in &self.created {
-            let _is_not_empty = std::fs::remove_dir(directory);
-        }
-    }
 }
 
 /// Returns the CAs and the digest of the admin key (the operator's API key), which a new replica needs. Fails if the
@@ -203,7 +182,7 @@ mod tests {
     fn a_start_is_refused_while_a_backup_is_read() -> anyhow::Result<()> {
         let data_dir = std::env::temp_dir().join(format!("quiltd-marked-{}", uuid::Uuid::new_v4()));
 
-        let mark = RestoreMark::set(&data_dir)?;
+        let mark = mark_if_free(&data_dir)?;
         assert!(identity::owner::settle_restore(&data_dir).is_err());
 
         drop(mark);

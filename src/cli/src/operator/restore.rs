@@ -28,7 +28,7 @@ use quilt_storage::{Home, HomeError, Identity};
 use serde_json::{Value, json};
 
 use super::backup::{Backup, Contents, read_key};
-use super::new_directory::{self, Addresses, RestoreMark};
+use super::new_directory::{self, Addresses};
 use super::snapshot::Store;
 use crate::confirm::Confirm;
 use crate::format::Output;
@@ -200,8 +200,11 @@ impl ReplicaRestore<'_> {
 
 impl Restore {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let backup = Backup::find(&self.file, &self.store)?;
+        // The mark comes before all that can take long, and is dropped after the backup's copy in the directory.
         let dir = self.target.data_dir.as_path();
+        let _mark = if self.root_key.is_some() && !self.dry_run { new_directory::mark_if_free(dir)? } else { None };
+
+        let backup = Backup::find(&self.file, &self.store)?;
         let given = self.root_key.as_deref().map(read_key).transpose()?;
         if backup.path != self.file {
             output::note(&format!("the newest is '{}'", backup.path.display()));
@@ -231,7 +234,6 @@ impl Restore {
             }
         };
 
-        let mark = (existing.is_none() && !self.dry_run).then(|| RestoreMark::set(dir)).transpose()?;
         let contents = backup.contents(&key, Some(dir))?;
         if existing.is_none() {
             new_directory::require_keys(&backup, &contents)?;
@@ -262,7 +264,6 @@ impl Restore {
             return self.output.show(&plan.summary(), print_plan);
         }
 
-        drop(mark);
         let summary = plan.apply(|staged| {
             // The file marks a trial restore, which only reads the backup bucket.
             if self.rehearsal {

@@ -126,7 +126,7 @@ impl Owner {
 /// has not, and the directory has no replica, the start is refused: it would create a new, empty control plane.
 pub fn settle_restore(data_dir: &Path) -> anyhow::Result<()> {
     quilt_storage::finish_restore(data_dir)?;
-    if data_dir.join(quilt_storage::RESTORING).exists() && Home::identity_of(data_dir)?.is_none() {
+    if quilt_storage::has_unfinished_restore(data_dir) && Home::identity_of(data_dir)?.is_none() {
         let error = format!("the restore into directory '{}' is not finished", data_dir.display());
         return Err(Failure::Refused(error)).hint("run quiltd backup restore again, or empty the directory");
     }
