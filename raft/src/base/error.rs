@@ -54,6 +54,9 @@ pub enum ReadError {
     /// No leader confirmed the read within its deadline.
     #[error("no leader could be reached")]
     NoLeader,
+    /// This replica has [stepped aside](crate::Contact::Aside).
+    #[error("this replica has stepped aside, because its disk is full: use another replica")]
+    Aside,
     /// The read would exceed the limit with this name.
     #[error("overloaded: limit {limit} is reached")]
     Overloaded { limit: &'static str },

@@ -419,9 +419,9 @@ impl Replica {
     /// served by another replica then: this state may be days old, and the others are known to work.
     ///
     /// # Errors
-    /// [`ReadError::NoLeader`], as for a linearizable read.
+    /// [`ReadError::Aside`].
     pub fn refuse_if_aside(&self) -> Result<(), ReadError> {
-        if self.contact() == Contact::Aside { Err(ReadError::NoLeader) } else { Ok(()) }
+        if self.contact() == Contact::Aside { Err(ReadError::Aside) } else { Ok(()) }
     }
 
     /// False once this replica has [lost contact](Contact::Lost) or [stepped aside](Contact::Aside). Every call that

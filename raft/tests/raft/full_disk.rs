@@ -129,6 +129,7 @@ async fn set_aside(cluster: &Cluster, leader: u64, id: u64, free_bytes: u64) {
 async fn a_full_follower_steps_aside_and_returns() {
     let (cluster, leader, [full, other]) = start().await;
     set_aside(&cluster, leader, full, OUT).await;
+    assert_eq!(cluster.get(full).refuse_if_aside(), Err(ReadError::Aside));
 
     let stored = cluster.get(full).status().last_log_index;
     for number in 0..20 {

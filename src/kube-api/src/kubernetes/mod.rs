@@ -164,7 +164,7 @@ impl Objects {
         permit: &Permit,
         feed: &mut Option<Box<Feed>>,
     ) -> Result<Response<Body>, Problem> {
-        request.api.replica.refuse_if_aside().map_err(|_| Problem::aside())?;
+        request.api.replica.refuse_if_aside()?;
 
         let Parts { method, uri, .. } = parts;
         match self {

@@ -129,7 +129,7 @@ impl Call<'_> {
 
     /// Runs `check` on a linearizable view, or on local state if the client accepts that.
     pub(crate) async fn read<T>(&self, check: impl Fn(&View) -> Result<T, Problem>) -> Result<T, Problem> {
-        self.replica().refuse_if_aside().map_err(|_| Problem::aside())?;
+        self.replica().refuse_if_aside()?;
         if self.stale { self.check(check).await } else { check(&self.linearizable_view().await?) }
     }
 

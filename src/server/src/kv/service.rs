@@ -46,6 +46,8 @@ impl Service {
     }
 
     async fn change(&self, expected: Option<Compare>, op: Op) -> Result<u64, Status> {
+        self.replica.refuse_if_aside().map_err(|error| read_error(&error))?;
+
         let txn = Txn::new(expected.into_iter().collect(), vec![op]);
         match self.replica.propose(txn, DEADLINE).await {
             Ok(Decision::Applied { last, .. }) => Ok(last.get()),
@@ -80,7 +82,9 @@ pub(super) fn read_error(error: &ReadError) -> Status {
         ReadError::Storage(_) => Status::internal(error.to_string()),
         ReadError::Overloaded { limit } => overloaded(limit),
         ReadError::Exceeded(exceeded) => Status::resource_exhausted(exceeded.to_string()),
-        ReadError::NoLeader | ReadError::Dropped | ReadError::Stopped => Status::unavailable(error.to_string()),
+        ReadError::NoLeader | ReadError::Aside | ReadError::Dropped | ReadError::Stopped => {
+            Status::unavailable(error.to_string())
+        }
     }
 }
 

@@ -264,12 +264,6 @@ impl Problem {
         Status::unavailable(message).into()
     }
 
-    /// 503 of a replica that has stepped aside.
-    #[must_use]
-    pub fn aside() -> Self {
-        Self::unavailable("this replica has stepped aside, because its disk is full: use another replica")
-    }
-
     /// 504 for a resourceVersion that this replica did not reach in time.
     pub(crate) fn version_ahead(asked: u64, current: u64) -> Self {
         Status::version_ahead(asked, current).into()
@@ -412,6 +406,7 @@ impl From<ReadError> for Problem {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::NoLeader => Self::unavailable("no leader within the deadline"),
+            ReadError::Aside => Self::unavailable(error.to_string()),
             ReadError::Overloaded { limit: TOO_MANY_VALUES } => Status::too_large(TOO_MANY_VALUES).into(),
             ReadError::Overloaded { limit } => Self::busy(limit),
             ReadError::Exceeded(exceeded) => exceeded.into(),
