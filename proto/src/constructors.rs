@@ -103,6 +103,14 @@ impl Record {
     }
 }
 
+impl Put {
+    /// Returns what [`Record::count_bytes`] will return for the written object.
+    #[must_use]
+    pub fn count_bytes(&self) -> usize {
+        self.value.len() + self.sealed.len()
+    }
+}
+
 impl From<outcome::Result> for Outcome {
     fn from(result: outcome::Result) -> Self {
         Self { result: Some(result) }

@@ -413,7 +413,7 @@ fn list_puts(txn: &Txn) -> impl Iterator<Item = &Put> {
 }
 
 fn count_put_bytes(txn: &Txn) -> u64 {
-    list_puts(txn).map(|put| (put.key.len() + put.value.len() + put.sealed.len()) as u64).sum()
+    list_puts(txn).map(|put| (put.key.len() + put.count_bytes()) as u64).sum()
 }
 
 /// Whether most operations of a transaction delete keys of the tenant range, which holds the objects outside any

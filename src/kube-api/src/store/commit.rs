@@ -97,7 +97,7 @@ impl Compares {
 /// Returns the number of bytes that an operation stores.
 pub fn op_bytes(op: &Op) -> usize {
     match &op.kind {
-        Some(op::Kind::Put(put)) => put.value.len() + put.sealed.len(),
+        Some(op::Kind::Put(put)) => put.count_bytes(),
         _ => 0,
     }
 }

@@ -111,7 +111,7 @@ pub fn put(store: &Store, kind: &Kind, key: &Key, object: &Value) -> Result<Op, 
         record::put(key, &plain, sealed.into())
     };
 
-    if put.value.len() + put.sealed.len() > OBJECT_BYTES_MAX {
+    if put.count_bytes() > OBJECT_BYTES_MAX {
         return Err(Problem::too_large("the object", OBJECT_BYTES_MAX));
     }
     Ok(put.into())

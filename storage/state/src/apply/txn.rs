@@ -190,7 +190,7 @@ fn validate(txn: &Txn) -> Result<(String, Vec<Key>), String> {
     for op in &txn.ops {
         match &op.kind {
             Some(op::Kind::Put(put)) => {
-                let size = put.value.len() + put.sealed.len();
+                let size = put.count_bytes();
                 if size > VALUE_BYTES_MAX {
                     return Err(format!("object of {size} bytes is over the limit of {VALUE_BYTES_MAX} bytes"));
                 }

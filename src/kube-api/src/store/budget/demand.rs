@@ -38,7 +38,7 @@ struct KeyedPut<'a> {
 
 impl KeyedPut<'_> {
     fn amounts(&self) -> Amounts {
-        Amounts::of_object(&self.key, self.put.value.len() + self.put.sealed.len())
+        Amounts::of_object(&self.key, self.put.count_bytes())
     }
 
     fn is_internal(&self, resources: &[&str]) -> bool {
