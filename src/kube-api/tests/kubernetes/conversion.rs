@@ -317,8 +317,9 @@ async fn wrong_answers_are_clear_errors() {
 /// A slow webhook delays requests that need it, up to their timeout, and no others.
 #[tokio::test]
 async fn slow_webhooks_delay_only_their_own_requests() {
-    // This is more than the number of webhook calls that may run at once.
-    const SLOW_REQUESTS: usize = 12;
+    // This is more than the number of webhook calls that may run at once, and than the reads for which the operators
+    // have seats on two cores.
+    const SLOW_REQUESTS: usize = 100;
 
     let hook = Hook::start().await;
     let plane = hook.plane().await;
