@@ -75,7 +75,7 @@ pub enum Endpoint {
     Readyz,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ResourcePath {
     /// Empty for the core group.
     pub group: String,

@@ -23,7 +23,7 @@ use crate::http::problem::Problem;
 use crate::http::query::{DryRun, ReadAt};
 use crate::store::directory;
 
-const COORDINATION: &str = "coordination.k8s.io";
+pub(crate) const COORDINATION: &str = "coordination.k8s.io";
 /// The largest Lease that is free, and the largest body that is read before its request is counted.
 const SMALL_BYTES: usize = 4 << 10;
 

@@ -155,6 +155,11 @@ impl Objects {
         }
     }
 
+    /// Whether the request waits for seats. One that is only passed on to another server does not.
+    pub(crate) fn take_seats(&self) -> bool {
+        matches!(self, Self::Own(kind, path) if !proxy::is_asked(kind, path))
+    }
+
     /// Serves the request. Sets `feed` if the response has to be sent over a WebSocket.
     pub(crate) async fn serve(
         self,

@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use http::request::Parts;
-use http::{Method, Response};
+use http::{Method, Response, StatusCode};
 use parking_lot::Mutex;
 
+use super::repeats::Repeatable;
 use crate::access::authz::Attributes;
 use crate::access::limits::{Class, Permit};
 use crate::history::{self, restore};
@@ -66,9 +67,18 @@ pub(super) async fn serve(
         Work::Path(_) => limited::admit_as(&request, &sender.identity, class).await,
     };
     let replica = request.api.replica.clone();
-    let permit = match counted {
+    let takes_seats = sender.forbidden.is_none() && matches!(&work, Work::Objects(objects) if objects.take_seats());
+    let permit = match counted.and_then(|permit| if takes_seats { permit.check_queue() } else { Ok(permit) }) {
         Ok(permit) => permit,
-        Err(refused) => return Ok(refused.response(replica.wall_ms())),
+        Err(refused) => {
+            let mut response = refused.response(replica.wall_ms());
+            // Only their bodies say whether these are dry runs, which have another limit.
+            let is_deletion = parts.method == Method::DELETE || request.attributes.subresource == "eviction";
+            if response.status() == StatusCode::TOO_MANY_REQUESTS && !is_deletion {
+                response.extensions_mut().insert(Repeatable);
+            }
+            return Ok(response);
+        }
     };
 
     let mut feed = None;

@@ -5,6 +5,7 @@
 mod console;
 mod entrance;
 mod refused_headers;
+mod repeats;
 mod request_span;
 mod routing;
 
@@ -25,10 +26,12 @@ use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use quilt_raft::{Stopwatch, TraceId};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::Instant;
 use tower::{Service, ServiceExt};
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
 use self::refused_headers::refusal_of;
+use self::repeats::{RecentRefusals, SIGNED_BYTES_MAX, Signature};
 use crate::access::audit::PendingEvent;
 use crate::access::authn::credential::is_tenant_disabled;
 use crate::access::authn::logins::Method as Login;
@@ -54,6 +57,7 @@ const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 pub struct Server {
     api: Arc<Api>,
     mounts: Arc<[Mount]>,
+    refusals: Arc<RecentRefusals>,
 }
 
 /// A router for paths outside of the Kubernetes API. If a request for such a path is refused before it reaches the
@@ -74,7 +78,7 @@ impl Server {
     /// API.
     #[must_use]
     pub fn new(api: Arc<Api>, mounts: Vec<Mount>) -> Self {
-        Self { api, mounts: mounts.into() }
+        Self { api, mounts: mounts.into(), refusals: Arc::new(RecentRefusals::new()) }
     }
 
     #[must_use]
@@ -87,8 +91,14 @@ impl Server {
     pub async fn handle(&self, request: Request<Body>) -> Result<Response<Body>, Abandoned> {
         let arrived_at = ReceivedAt::find(request.extensions());
         let uri = request.uri().clone();
-        let audit_id = request.headers().get(&AUDIT_ID).cloned();
+        let header_bytes = header_bytes(&request);
+        // The id is copied, because it would keep the connection's read buffer allocated while a refusal waits.
+        let audit_id = request.headers().get(&AUDIT_ID).and_then(|id| HeaderValue::from_bytes(id.as_bytes()).ok());
         let audit_id = audit_id.or_else(|| HeaderValue::from_str(&uuid::Uuid::new_v4().to_string()).ok());
+
+        let mount = self.mounts.iter().find(|mount| (mount.serves)(request.uri().path()));
+        let may_repeat = mount.is_none() && header_bytes <= SIGNED_BYTES_MAX && self.repeats_refusals();
+        let signature = may_repeat.then(|| self.refusals.sign(&request));
 
         let unread = UnreadBody::default();
         // On HTTP/2, closing the stream is enough to end an unread body: the client notices while it is still sending.
@@ -103,33 +113,66 @@ impl Server {
         let id = audit_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or_default();
         let audit_event = PendingEvent::begin(self.api.options.audit.as_ref(), &self.api.replica, &mut request, id);
 
-        let trace_id = request_span::choose_id(request.headers(), audit_id.as_ref());
-        let span = request_span::create_span(&trace_id, &request);
-        let mount = self.mounts.iter().find(|mount| (mount.serves)(request.uri().path()));
-        let mut measured =
-            MeasuredRequest::begin(&self.api.requests, &request, mount.is_some(), audit_id.clone(), span.clone());
-        let response = self.pass_gate(request, mount, &trace_id, &measured).instrument(span).await;
-        if response.extensions().get::<Abandon>().is_some() {
-            measured.code = StatusCode::GATEWAY_TIMEOUT.as_u16();
-            return Err(Abandoned);
-        }
+        let mut response = match signature.and_then(|signature| self.refusals.find(signature, Instant::now())) {
+            Some((refusal, labels)) => self.repeat(request, refusal, labels),
+            None => Box::pin(self.serve(request, mount, signature, audit_id.clone())).await?,
+        };
 
         // On HTTP/2 the rest of the body is dropped before a refusal is delayed. Its buffered bytes would fill the window
         // of the connection, and hold up the other requests there.
         let rest = unread.take().filter(|_| must_discard);
-        let mut response = measured.finish(response);
 
         // The URI may be large, and no pool counts it any more.
         let timeout = (response.status() == StatusCode::TOO_MANY_REQUESTS).then(|| self.find_timeout(&uri));
         drop(uri);
         if let Some(timeout) = timeout {
-            Box::pin(self.api.limits.delay_refusal(arrived_at, timeout)).await;
+            Box::pin(self.api.limits.delay_refusal(arrived_at, timeout, header_bytes)).await;
         }
         if let Some(rest) = rest {
             let must_close = discard(rest).await;
             if must_close {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
+        }
+
+        if let Some(mut audit_id) = audit_id {
+            mark_unique(&mut audit_id);
+            response.headers_mut().insert(AUDIT_ID, audit_id);
+        }
+        Ok(audit_event.answer(response))
+    }
+
+    /// Whether there is a flood. An audit log needs the user of each request, so there are no repeats beside one.
+    fn repeats_refusals(&self) -> bool {
+        self.api.limits.delays_refusals() && self.api.options.audit.is_none()
+    }
+
+    /// Counts a repeat in the metrics, and drops its request.
+    fn repeat(&self, request: Request<Body>, refusal: Response<Body>, labels: RequestLabels) -> Response<Body> {
+        let measured = MeasuredRequest::begin(&self.api.requests, &request, false, None, Span::none());
+        *measured.labels.lock() = labels;
+        drop(request);
+        measured.finish(refusal)
+    }
+
+    /// Serves and measures a request that is no repeat.
+    async fn serve(
+        &self,
+        request: Request<Body>,
+        mount: Option<&Mount>,
+        signature: Option<Signature>,
+        audit_id: Option<HeaderValue>,
+    ) -> Result<Response<Body>, Abandoned> {
+        let began = Instant::now();
+        let trace_id = request_span::choose_id(request.headers(), audit_id.as_ref());
+        let span = request_span::create_span(&trace_id, &request);
+        let mut measured =
+            MeasuredRequest::begin(&self.api.requests, &request, mount.is_some(), audit_id, span.clone());
+
+        let mut response = self.pass_gate(request, mount, &trace_id, &measured).instrument(span).await;
+        if response.extensions().get::<Abandon>().is_some() {
+            measured.code = StatusCode::GATEWAY_TIMEOUT.as_u16();
+            return Err(Abandoned);
         }
 
         if mount.is_some()
@@ -139,11 +182,11 @@ impl Server {
             mark_unique(&mut request_id);
             response.headers_mut().insert(REQUEST_ID, request_id);
         }
-        if let Some(mut audit_id) = audit_id {
-            mark_unique(&mut audit_id);
-            response.headers_mut().insert(AUDIT_ID, audit_id);
+        if let Some(signature) = signature {
+            let labels = *measured.labels.lock();
+            response = self.refusals.keep(signature, began, response, labels).await;
         }
-        Ok(audit_event.answer(response))
+        Ok(measured.finish(response))
     }
 
     fn find_timeout(&self, uri: &Uri) -> Duration {

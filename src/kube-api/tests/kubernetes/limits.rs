@@ -3,6 +3,7 @@
 //! Each user has a limit for each *class* of requests, such as writes or lists. A request *counts* if it uses up a part
 //! of such a limit.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -133,6 +134,61 @@ async fn exactly_the_limit_of_writes_passes() {
     for (name, value) in [("limited", 50), ("refused", 1)] {
         assert!(metrics.contains(&format!("\nquiltd_{name}_requests_total{{class=\"write\"}} {value}\n")), "{metrics}");
     }
+}
+
+/// Most refusals of a flood are repeated without a look at the limits. They reach no other sender and no other kind of
+/// request, and the metrics of requests count each.
+#[tokio::test]
+async fn a_flood_gets_its_refusal_again() {
+    const FLOOD: usize = 1_500;
+    let plane = limited_plane(json!({"enabled": true})).await;
+    for number in 0..50 {
+        send(&plane, EDITOR, Method::POST, MAPS, &config_map(&format!("m{number}"))).await.expect(201);
+    }
+
+    let [maps, leases] = [MAPS, LEASES].map(|path| format!("{path}?timeout=1s"));
+    let map = config_map("new");
+    let small_lease = lease("l", 0);
+    let others = [(TENANT, &maps, &map), (EDITOR, &leases, &small_lease)];
+    let requests = std::iter::repeat_n((EDITOR, &maps, &map), FLOOD).chain(others);
+    let responses = requests.map(|(key, path, body)| send(&plane, key, Method::POST, path, body));
+    let mut responses = futures::future::join_all(responses).await;
+
+    for other in responses.split_off(FLOOD) {
+        // On a busy host, a write can take longer than that timeout.
+        assert!(matches!(other.status, 201 | 503), "{}", other.body);
+    }
+    let ids = HashSet::<_>::from_iter(responses.iter().map(|response| response.headers["audit-id"].clone()));
+    assert_eq!(ids.len(), FLOOD);
+    for response in responses {
+        assert_eq!(header(&response, "x-ratelimit-remaining"), Some(0));
+        assert!(header(&response, "retry-after").is_some());
+        response.refusal(429, "TooManyRequests");
+    }
+
+    let metrics = String::from_utf8_lossy(&plane.get("/metrics").await.bytes).into_owned();
+    let read = |series: &str| {
+        let line = metrics.lines().find(|line| line.starts_with(series))?;
+        line.rsplit(' ').next()?.parse::<usize>().ok()
+    };
+    assert_eq!(read("apiserver_request_total{code=\"429\""), Some(FLOOD));
+    assert!(read("quiltd_refused_requests_total{class=\"write\"}").is_some_and(|decided| decided < FLOOD), "{metrics}");
+}
+
+/// A dry run has the same head as a deletion, but another limit.
+#[tokio::test]
+async fn a_flood_of_deletions_stops_no_dry_run() {
+    let plane = limited_plane(json!({"enabled": true})).await;
+    let path = format!("{MAPS}/missing?timeout=1s");
+    let [real, dry] = [json!({"dryRun": [], "kind": ""}), json!({"dryRun": ["All"]})];
+
+    let bodies = std::iter::repeat_n(&real, 1_500).chain([&dry]);
+    let responses = bodies.map(|body| send(&plane, EDITOR, Method::DELETE, &path, body));
+    let responses = futures::future::join_all(responses).await;
+
+    let [.., last, dry_run] = &responses[..] else { panic!("there are responses") };
+    assert_eq!(last.status, 429);
+    assert_ne!(dry_run.status, 429);
 }
 
 /// Administrators get the higher limit that is meant for controllers. Binding `cluster-admin` in one namespace does not

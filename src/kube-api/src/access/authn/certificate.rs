@@ -65,6 +65,10 @@ impl ClientCertificate {
         Self::read(der, None)
     }
 
+    pub(crate) fn der(&self) -> &[u8] {
+        &self.der
+    }
+
     fn read(der: CertificateDer<'static>, issuer: Option<Issuer>) -> Option<Self> {
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
         let (user, groups) = user_and_groups(parsed.subject())?;

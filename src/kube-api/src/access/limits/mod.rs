@@ -50,7 +50,7 @@ pub use self::standing::{Refused, Standing};
 use self::budgets::{RENEW_EVERY, RequestBudgets};
 use self::free_writes::FreeWrites;
 use self::owners::ClusterOwners;
-use self::queue::SeatQueue;
+use self::queue::{SeatQueue, find_patience};
 use self::refusals::RefusalPacer;
 use self::share::Limit;
 use crate::gate::Gate;
@@ -122,8 +122,13 @@ impl Limits {
 
     /// Completes when a response with status 429 may be sent. Like a wait for seats, this ends at the latest when the
     /// request has used half of its timeout.
-    pub(crate) async fn delay_refusal(&self, arrived_at: Instant, timeout: Duration) {
-        self.refusals.wait_for_turn(arrived_at + timeout / 2).await;
+    pub(crate) async fn delay_refusal(&self, arrived_at: Instant, timeout: Duration, header_bytes: usize) {
+        self.refusals.wait_for_turn(arrived_at + find_patience(timeout), header_bytes).await;
+    }
+
+    /// Whether so many requests are refused that their responses are delayed.
+    pub(crate) fn delays_refusals(&self) -> bool {
+        self.refusals.is_delaying()
     }
 
     /// Returns the settings, or `None` if users are not limited. Reads the stored settings again if `READ_EVERY_MS` has

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::Limits;
 use super::class::Class;
-use super::queue::{QueuePlace, QueuedUser, WAITING_MAX, Weight, Working};
+use super::queue::{QueuePlace, QueuedUser, WAITING_MAX, Weight, Working, find_patience};
 use super::settings::Settings;
 use super::share::Limit;
 use super::standing::{LimitOwner, Refused, Standing};
@@ -286,6 +286,14 @@ impl Permit {
         self.place.as_ref()
     }
 
+    /// Refuses the request before its body is read, if it would be refused when it asks for its seats.
+    pub(crate) fn check_queue(self) -> Result<Self, Refused> {
+        match self.place.as_ref().filter(|place| place.class != Class::Watch).map(QueuePlace::check_line) {
+            Some(Err(problem)) => Err(Refused { problem, standing: self.standing }),
+            _ => Ok(self),
+        }
+    }
+
     /// Waits until the replica can work on the request. The result holds the seats, and has to be kept during the work.
     pub async fn begin(&self) -> Result<Option<Working>, Problem> {
         self.begin_with_body(0).await
@@ -300,7 +308,8 @@ impl Permit {
         }
 
         let _stage = Stage::Queue.enter();
-        let until = place.map_or_else(|| Instant::now() + TIMEOUT / 2, |place| place.find_end_of_wait(bytes));
+        let until =
+            place.map_or_else(|| Instant::now() + find_patience(TIMEOUT), |place| place.find_end_of_wait(bytes));
         loop {
             let working = match place {
                 Some(place) => Some(place.take_seats(bytes, until).await?),

@@ -97,6 +97,11 @@ pub struct Working {
     _tenant: Claim,
 }
 
+/// Returns how long a request may wait in all, for seats or for its turn to be refused.
+pub(super) fn find_patience(timeout: Duration) -> Duration {
+    timeout / 2
+}
+
 impl SeatQueue {
     pub(super) fn new(gate: Arc<Gate>, seats: Arc<Pool>) -> Self {
         Self { gate, seats, users: Mutex::default(), opened: Instant::now() }
@@ -131,7 +136,7 @@ impl QueuePlace {
             user: None,
             class,
             weight: Weight::Unlimited,
-            patience: timeout / 2,
+            patience: find_patience(timeout),
             arrived_at: gate::find_arrival(),
         }
     }
@@ -162,14 +167,24 @@ impl QueuePlace {
     /// Refuses a list that may be long, if a long one would be refused now. Finding out whether it is long costs so much
     /// that a flood of lists would leave no CPU time to those that have begun.
     pub(crate) fn check_line_of_lists(&self) -> Result<(), Problem> {
-        let users = self.queue.find_pool_of_users(&self.tenant);
-        if !users.is_awaited() {
-            return Ok(());
-        }
+        self.check_line_of(Some(&self.find_line_of_lists()))
+    }
 
-        let QueuedUser { holder, waiting_max } = self.find_line_of_lists();
-        let line = Line { pool: &users, holder: &holder, waiting_max };
-        if line.refuses(self.arrive(), self.patience) { Err(self.refuse()) } else { Ok(()) }
+    /// Refuses a request that [`Self::take_seats`] would refuse now.
+    pub(super) fn check_line(&self) -> Result<(), Problem> {
+        if self.class == Class::List { self.check_line_of_lists() } else { self.check_line_of(self.user.as_ref()) }
+    }
+
+    fn check_line_of(&self, user: Option<&QueuedUser>) -> Result<(), Problem> {
+        let line = match user {
+            Some(QueuedUser { holder, waiting_max }) => {
+                Line { pool: &self.queue.find_pool_of_users(&self.tenant), holder, waiting_max: *waiting_max }
+            }
+            None => Line { pool: &self.queue.seats, holder: &self.tenant, waiting_max: WAITING_MAX },
+        };
+
+        let is_refused = line.pool.is_awaited() && line.refuses(self.arrive(), self.find_end_of_wait(0));
+        if is_refused { Err(self.refuse()) } else { Ok(()) }
     }
 
     /// Returns the precedence of new work that arrives now.
@@ -222,7 +237,7 @@ impl QueuePlace {
         precedence: Precedence,
         until: Instant,
     ) -> Result<Claim, Problem> {
-        if line.refuses(precedence, self.patience) {
+        if line.refuses(precedence, until) {
             return Err(self.refuse());
         }
 
@@ -253,12 +268,14 @@ struct Line<'a> {
 }
 
 impl Line<'_> {
-    fn refuses(self, precedence: Precedence, patience: Duration) -> bool {
+    fn refuses(self, precedence: Precedence, until: Instant) -> bool {
         let Self { pool, holder, waiting_max } = self;
         let waiting = pool.count_waiting(holder);
         match precedence {
             Precedence::New { now } => {
-                waiting >= waiting_max || (waiting > 0 && pool.is_too_slow(holder, now, patience))
+                // The pace varies, and a request that is refused at the end of its wait has cost far more.
+                let find_limit = || until.saturating_duration_since(Instant::now()) * 3 / 4;
+                waiting >= waiting_max || (waiting > 0 && pool.is_too_slow(holder, now, find_limit()))
             }
             // Any client can claim that its list has begun, by sending a `continue` token.
             Precedence::Begun => waiting >= 2 * waiting_max,
@@ -355,6 +372,7 @@ pub(super) mod tests {
         assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
 
         assert_eq!(begin(&get).await.expect_err("the queue is full").code(), 429);
+        assert!(get.check_line().is_err());
         assert!(get.check_line_of_lists().is_ok());
         assert!(begin(&place(&queue, "t", Some(2), Class::Get)).now_or_never().is_some_and(|seats| seats.is_ok()));
 
@@ -385,7 +403,7 @@ pub(super) mod tests {
         let list = QueuePlace::new(&queue, Class::List, Duration::from_secs(10));
         let arrive = |seconds| {
             let precedence = Precedence::New { now: Duration::from_secs(seconds) };
-            list.take_list_seats(precedence, Instant::now() + LONG).boxed()
+            list.take_list_seats(precedence, Instant::now() + list.patience).boxed()
         };
         let mut working = fill(&list, 0);
         let mut waiting = Vec::from_iter((0..10).map(|_| arrive(0)));
@@ -397,5 +415,25 @@ pub(super) mod tests {
         let refusal = arrive(2).now_or_never().expect("no wait").expect_err("refused");
         assert_eq!(refusal.code(), 429);
         assert!(refusal.to_string().contains("would not end in time"), "{refusal}");
+    }
+
+    /// The time that a request has waited for a CPU counts against its patience.
+    #[tokio::test]
+    async fn a_request_that_is_late_already_is_refused_before_a_punctual_one() {
+        let queue = open();
+        let list = QueuePlace::new(&queue, Class::List, LONG);
+        let arrive = |seconds, left| {
+            let precedence = Precedence::New { now: Duration::from_secs(seconds) };
+            list.take_list_seats(precedence, Instant::now() + left).boxed()
+        };
+        let mut working = fill(&list, 0);
+        let mut waiting = [arrive(0, LONG), arrive(0, LONG)];
+        assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
+
+        // One list has ended in 20 s, and five are ahead.
+        working.pop();
+
+        assert!(arrive(20, Duration::from_secs(300)).now_or_never().is_none());
+        assert!(arrive(20, Duration::from_secs(60)).now_or_never().is_some_and(|seats| seats.is_err()));
     }
 }
