@@ -1,5 +1,5 @@
-//! [`Flood`]: the clients that overload the replicas. They have one thread of their own, so that they take at most
-//! one CPU from the replicas and from the test's other clients.
+//! [`Flood`]: the clients that overload the replicas. They have one thread of their own, which leaves the CPU of the
+//! replicas alone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +12,10 @@ use tokio::runtime::Builder;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
-use super::FACTOR;
 use super::kind::{Kind, Outcome, Reading};
+use super::{FACTOR, cpus};
 use crate::client::Client;
 
-/// The connections carry what the replicas serve in this time, which is longer than a request may wait. What the clients
-/// would send beyond that is held back by HTTP/2's limit of streams.
-const CARRIED: Duration = Duration::from_secs(6);
 /// The fewest connections, for requests that are served slowly.
 const CONNECTIONS_PER_REPLICA: usize = 12;
 /// Watches stay open, and so need more.
@@ -27,9 +24,6 @@ const WATCH_CONNECTIONS_PER_REPLICA: usize = 32;
 const STREAMS_PER_CONNECTION: usize = 240;
 /// The HTTP/2 window of a client that does not read. Its responses then stay in the replica.
 const UNREAD_WINDOW_BYTES: u32 = 1 << 10;
-/// The clients stand for other hosts. At the usual priority, their one thread would get too little of the CPUs beside the
-/// many threads of the replicas, and requests would time out before they are sent.
-const PRIORITY: i32 = -10;
 const TICK: Duration = Duration::from_millis(5);
 
 #[derive(Clone)]
@@ -38,6 +32,8 @@ pub(super) struct Flood {
     /// A client of each replica.
     pub(super) replicas: Vec<Client>,
     pub(super) timeout: Duration,
+    /// The connections have streams for what the replicas serve in this time.
+    pub(super) carried: Duration,
     /// The number of requests so far, which gives each its own name.
     pub(super) requests: Arc<AtomicUsize>,
 }
@@ -110,6 +106,7 @@ impl Flood {
         run_on_own_thread(async move || {
             let connections = flood.connect(reading, flood.count_connections(peak)).await?;
             let mut requests = JoinSet::new();
+            let mut ended = Vec::new();
             let mut tally = Tally::default();
 
             let began = Instant::now();
@@ -124,10 +121,14 @@ impl Flood {
                     }
                 }
                 offered = due;
+                while let Some(request) = requests.try_join_next() {
+                    ended.push(request?);
+                }
                 tokio::time::sleep(TICK).await;
             }
 
-            for Ended { outcome, sent_at, at, .. } in requests.join_all().await {
+            ended.extend(requests.join_all().await);
+            for Ended { outcome, sent_at, at, .. } in ended {
                 match outcome {
                     Ok(Outcome::Served(_)) => tally.served.push(at - began),
                     Ok(Outcome::Refused) => tally.refused.push(at - sent_at),
@@ -145,7 +146,7 @@ impl Flood {
             return WATCH_CONNECTIONS_PER_REPLICA;
         }
 
-        let streams = (peak * CARRIED.as_secs_f64()) as usize;
+        let streams = (peak * self.carried.as_secs_f64()) as usize;
         streams.div_ceil(self.replicas.len() * STREAMS_PER_CONNECTION).max(CONNECTIONS_PER_REPLICA)
     }
 
@@ -182,9 +183,7 @@ async fn run_on_own_thread<T: Send + 'static>(work: impl AsyncFnOnce() -> Result
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let runtime = Builder::new_current_thread().enable_all().build()?;
     std::thread::spawn(move || {
-        // On Linux this applies to the calling thread only. Without the right to do it, more requests time out.
-        let _not_allowed = rustix::process::setpriority_process(None, PRIORITY);
-        let _test_has_failed = sender.send(runtime.block_on(work()));
+        let _test_has_failed = sender.send(cpus::avoid_replicas().and_then(|()| runtime.block_on(work())));
     });
     receiver.await.context("the clients have panicked")?
 }

@@ -1,4 +1,4 @@
-//! The test of overload. Three replicas, each in a memory cgroup of 1 GiB, are offered five times the requests that
+//! The test of overload. Three replicas on one CPU, each in a memory cgroup of 1 GiB, are offered five times the requests that
 //! they can serve. None may be killed, heartbeats and Leases have to pass, each request has to be served or clearly
 //! refused, and the *goodput*, which is the rate of requests that are served in time, has to stay above half of its peak.
 //!
@@ -6,6 +6,7 @@
 
 mod bystanders;
 mod cgroup;
+mod cpus;
 mod flood;
 mod kind;
 
@@ -36,6 +37,9 @@ pub enum Form {
     /// A few seconds, on a host that may be busy with other work. Clients are patient, and goodput is not judged.
     Sample,
     Long,
+    /// As long, but the clients have so many streams that delayed refusals hold none of their requests back. They are
+    /// patient, and goodput is only reported: a virtual machine that becomes a fifth slower meanwhile would fail the test.
+    ManyStreams,
 }
 
 /// The times of a [`Form`].
@@ -44,18 +48,23 @@ struct Times {
     overload: Duration,
     /// When a client gives up.
     timeout: Duration,
+    /// The streams of the clients suffice for what the replicas serve in this time, which is longer than a request may
+    /// wait. What the clients would send beyond that is held back by HTTP/2's limit of streams.
+    carried: Duration,
 }
 
 impl Form {
     const fn times(self) -> Times {
-        let (peak, overload, timeout) = match self {
-            Self::Sample => (1, 3, LIMIT.as_secs()),
-            Self::Long => (8, 15, 10),
+        let (peak, overload, timeout, carried) = match self {
+            Self::Sample => (1, 3, LIMIT.as_secs(), 6),
+            Self::Long => (8, 15, 10, 6),
+            Self::ManyStreams => (8, 15, LIMIT.as_secs(), 6 * FACTOR as u64),
         };
         Times {
             peak: Duration::from_secs(peak),
             overload: Duration::from_secs(overload),
             timeout: Duration::from_secs(timeout),
+            carried: Duration::from_secs(carried),
         }
     }
 }
@@ -88,8 +97,7 @@ struct Goodput {
     overloaded: f64,
 }
 
-/// The CPU time that was used, or its average rate. The clients share the CPUs with the replicas, and whatever else runs
-/// on the host falsifies the figures.
+/// The CPU time that was used, or its average rate. Whatever else runs on the host falsifies the figures.
 #[derive(Clone, Copy)]
 struct Cpus {
     replicas: f64,
@@ -143,6 +151,7 @@ async fn start_in(cgroups: &[MemoryCgroup]) -> Result<Cluster> {
     let ids = cluster.ids();
     cluster.kill_all(&ids).await?;
     for (id, cgroup) in ids.iter().zip(cgroups) {
+        cpus::confine_replica(cluster.process_mut(*id)?)?;
         cgroup.enclose(cluster.process_mut(*id)?);
     }
     cluster.recover(&ids).await?;
@@ -159,7 +168,7 @@ async fn measure(cluster: &mut Cluster, kind: Kind, times: &Times) -> Result<Rep
     let admin = cluster.admin(leader)?;
     kind.prepare(&admin).await?;
     let replicas = connect(kind.find_credential(cluster, &admin).await?)?;
-    let flood = Flood { kind, replicas, timeout: times.timeout, requests: Arc::default() };
+    let flood = Flood { kind, replicas, timeout: times.timeout, carried: times.carried, requests: Arc::default() };
 
     let owners = connect(Credential::Bearer(cluster.manifest().api_key.clone()))?;
     let tenant = Tenant::create(cluster.tenants(&ids)?, &json!({})).await?;

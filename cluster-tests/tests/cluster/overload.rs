@@ -27,6 +27,18 @@ async fn goodput_survives_small_writes_in_the_long_form() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes; needs root"]
+async fn many_streams_of_small_writes_stop_no_lease_in_the_long_form() -> Result<()> {
+    run(Kind::SmallWrites, Form::ManyStreams).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes; needs root"]
+async fn many_streams_of_large_gets_stop_no_lease_in_the_long_form() -> Result<()> {
+    run(Kind::LargeGets, Form::ManyStreams).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes; needs root"]
 async fn goodput_survives_large_writes_in_the_long_form() -> Result<()> {
     run(Kind::LargeWrites, Form::Long).await
 }
