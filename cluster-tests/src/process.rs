@@ -98,6 +98,12 @@ impl Process {
         Self { program, arguments, environment: BTreeMap::new(), log, state: ProcessState::Absent, pid: 0, child: None }
     }
 
+    /// Makes the next start run `wrapper`, whose arguments are `options` and then the present command line.
+    pub fn wrap(&mut self, wrapper: &str, options: &[&str]) {
+        let program = std::mem::replace(&mut self.program, wrapper.into()).display().to_string();
+        self.arguments.splice(..0, options.iter().map(ToString::to_string).chain([program]));
+    }
+
     /// Starts the process and returns its pid.
     pub fn start(&mut self) -> Result<u32> {
         ensure!(self.state == ProcessState::Absent, "the process of {} runs already", self.log.display());

@@ -44,12 +44,8 @@ impl MemoryCgroup {
     /// Makes the next start of `process` happen in this cgroup. Moving it later would be too late: a replica reads its
     /// limit when it starts.
     pub(super) fn enclose(&self, process: &mut Process) {
-        let program = std::mem::replace(&mut process.program, "sh".into());
-        let members = self.directory.join("cgroup.procs");
-
-        let script = ["-c", r#"echo $$ > "$0" && exec "$@""#].map(str::to_owned);
-        let paths = [members, program].map(|path| path.display().to_string());
-        process.arguments = [&script[..], &paths[..], &process.arguments[..]].concat();
+        let members = self.directory.join("cgroup.procs").display().to_string();
+        process.wrap("sh", &["-c", r#"echo $$ > "$0" && exec "$@""#, &members]);
     }
 }
 

@@ -14,10 +14,7 @@ fn find_cpu_of_replicas(allowed: &CpuSet) -> Result<usize> {
 /// Makes the next start of a replica happen on the CPU of the replicas.
 pub(super) fn confine_replica(process: &mut Process) -> Result<()> {
     let cpu = find_cpu_of_replicas(&sched_getaffinity(None)?)?;
-    let program = std::mem::replace(&mut process.program, "taskset".into());
-
-    let prefix = ["--cpu-list".to_owned(), cpu.to_string(), program.display().to_string()];
-    process.arguments = [&prefix[..], &process.arguments[..]].concat();
+    process.wrap("taskset", &["--cpu-list", &cpu.to_string()]);
     Ok(())
 }
 

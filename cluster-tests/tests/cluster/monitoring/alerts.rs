@@ -318,8 +318,7 @@ fn start_on_small_disk(cluster: &mut Cluster, id: u16) -> Result<PathBuf> {
 
     let data_dir = cluster.replica(id)?.data_dir.display().to_string();
     let process = cluster.process_mut(id)?;
-    let quiltd = std::mem::replace(&mut process.program, "unshare".into()).display().to_string();
-    process.arguments.splice(..0, ["--mount", "sh", "-c", SCRIPT, &data_dir, &quiltd].map(str::to_owned));
+    process.wrap("unshare", &["--mount", "sh", "-c", SCRIPT, &data_dir]);
     process.environment.remove("LD_PRELOAD");
     Ok(format!("/proc/{}/root{data_dir}", process.start()?).into())
 }

@@ -57,8 +57,8 @@ impl Node {
         holder.wait_for_output("mounted").await?;
 
         let mut agent = prepare_agent(cluster, name).await?;
-        let quiltd = std::mem::replace(&mut agent.program, "nsenter".into()).canonicalize()?;
-        agent.arguments.splice(..0, [format!("--mount=/proc/{pid}/ns/mnt"), quiltd.display().to_string()]);
+        agent.program = agent.program.canonicalize()?;
+        agent.wrap("nsenter", &[&format!("--mount=/proc/{pid}/ns/mnt")]);
         agent.arguments.push("--on-shutdown=stop".to_owned());
         add_restic(&mut agent, &data_dir.with_extension("bin"))?;
         agent.start()?;
