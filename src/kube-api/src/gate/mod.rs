@@ -69,7 +69,7 @@ const CHECK_TENANT_EVERY: Duration = Duration::from_secs(1);
 /// The largest body of a request with a small allowance.
 const SMALL_BODY_BYTES: usize = 256 << 10;
 /// Larger headers count against the pool that limits the memory of request bodies.
-const SMALL_HEADER_BYTES: usize = 16 << 10;
+pub(crate) const SMALL_HEADER_BYTES: usize = 16 << 10;
 
 /// The facts about the process that the gate needs: its memory, and functions of its allocator.
 #[derive(Clone, Copy, Debug)]

@@ -31,11 +31,12 @@ use tower::{Service, ServiceExt};
 use tracing::{Instrument, Span};
 
 use self::refused_headers::refusal_of;
-use self::repeats::{RecentRefusals, SIGNED_BYTES_MAX, Signature};
+use self::repeats::{RecentRefusals, Signature};
 use crate::access::audit::PendingEvent;
 use crate::access::authn::credential::is_tenant_disabled;
 use crate::access::authn::logins::Method as Login;
 use crate::access::identity::PeerCertificate;
+use crate::gate::SMALL_HEADER_BYTES;
 use crate::http::connection::ReceivedAt;
 use crate::http::headers::{REQUEST_ID, mark_unique};
 use crate::http::problem::{Abandon, Problem};
@@ -97,7 +98,8 @@ impl Server {
         let audit_id = audit_id.or_else(|| HeaderValue::from_str(&uuid::Uuid::new_v4().to_string()).ok());
 
         let mount = self.mounts.iter().find(|mount| (mount.serves)(request.uri().path()));
-        let may_repeat = mount.is_none() && header_bytes <= SIGNED_BYTES_MAX && self.repeats_refusals();
+        // A request is signed outside of the gate, whose limits apply to a larger header.
+        let may_repeat = mount.is_none() && header_bytes <= SMALL_HEADER_BYTES && self.repeats_refusals();
         let signature = may_repeat.then(|| self.refusals.sign(&request));
 
         let unread = UnreadBody::default();
@@ -115,7 +117,7 @@ impl Server {
 
         let mut response = match signature.and_then(|signature| self.refusals.find(signature, Instant::now())) {
             Some((refusal, labels)) => self.repeat(request, refusal, labels),
-            None => Box::pin(self.serve(request, mount, signature, audit_id.clone())).await?,
+            None => Box::pin(self.serve(request, header_bytes, mount, signature, audit_id.clone())).await?,
         };
 
         // On HTTP/2 the rest of the body is dropped before a refusal is delayed. Its buffered bytes would fill the window
@@ -159,6 +161,7 @@ impl Server {
     async fn serve(
         &self,
         request: Request<Body>,
+        header_bytes: usize,
         mount: Option<&Mount>,
         signature: Option<Signature>,
         audit_id: Option<HeaderValue>,
@@ -169,7 +172,7 @@ impl Server {
         let mut measured =
             MeasuredRequest::begin(&self.api.requests, &request, mount.is_some(), audit_id, span.clone());
 
-        let mut response = self.pass_gate(request, mount, &trace_id, &measured).instrument(span).await;
+        let mut response = self.pass_gate(request, header_bytes, mount, &trace_id, &measured).instrument(span).await;
         if response.extensions().get::<Abandon>().is_some() {
             measured.code = StatusCode::GATEWAY_TIMEOUT.as_u16();
             return Err(Abandoned);
@@ -198,6 +201,7 @@ impl Server {
     async fn pass_gate(
         &self,
         request: Request<Body>,
+        header_bytes: usize,
         mount: Option<&Mount>,
         trace_id: &TraceId,
         measured: &MeasuredRequest,
@@ -207,11 +211,10 @@ impl Server {
             _ => problem.response(),
         };
 
-        let bytes = header_bytes(&request);
-        if bytes > HEADER_BYTES_MAX {
+        if header_bytes > HEADER_BYTES_MAX {
             return refuse(Problem::header_too_large(HEADER_BYTES_MAX));
         }
-        let arrival = self.api.gate.receive(bytes, request.extensions());
+        let arrival = self.api.gate.receive(header_bytes, request.extensions());
         let audit_event = PendingEvent::from_extensions(request.extensions());
 
         let server = self.clone();

@@ -24,8 +24,6 @@ use crate::kubernetes::limited::COORDINATION;
 const LIFETIME: Duration = Duration::from_millis(50);
 /// The most refusals that are kept.
 const SLOTS: usize = 256;
-/// Requests with a larger header are never repeats, because they are signed outside of the gate's limits.
-pub(super) const SIGNED_BYTES_MAX: usize = 16 << 10;
 /// The headers that differ between requests which are otherwise alike. No limit depends on their exact value.
 const UNSIGNED: [&str; 5] = ["audit-id", "content-length", "traceparent", "tracestate", "x-request-id"];
 

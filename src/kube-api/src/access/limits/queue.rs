@@ -176,15 +176,19 @@ impl QueuePlace {
     }
 
     fn check_line_of(&self, user: Option<&QueuedUser>) -> Result<(), Problem> {
-        let line = match user {
-            Some(QueuedUser { holder, waiting_max }) => {
-                Line { pool: &self.queue.find_pool_of_users(&self.tenant), holder, waiting_max: *waiting_max }
-            }
-            None => Line { pool: &self.queue.seats, holder: &self.tenant, waiting_max: WAITING_MAX },
-        };
-
+        let line = self.find_line(user);
         let is_refused = line.pool.is_awaited() && line.refuses(self.arrive(), self.find_end_of_wait(0));
         if is_refused { Err(self.refuse()) } else { Ok(()) }
+    }
+
+    /// Returns the line of a user for the seats of its tenant, or else that of the tenant for those of the replica.
+    fn find_line<'a>(&'a self, user: Option<&'a QueuedUser>) -> Line<'a> {
+        match user {
+            Some(QueuedUser { holder, waiting_max }) => {
+                Line { pool: self.queue.find_pool_of_users(&self.tenant), holder, waiting_max: *waiting_max }
+            }
+            None => Line { pool: Arc::clone(&self.queue.seats), holder: &self.tenant, waiting_max: WAITING_MAX },
+        }
     }
 
     /// Returns the precedence of new work that arrives now.
@@ -214,20 +218,14 @@ impl QueuePlace {
         precedence: Precedence,
         until: Instant,
     ) -> Result<Working, Problem> {
-        let all = &self.queue.seats;
-        let Some(QueuedUser { holder, waiting_max }) = user else {
-            let line = Line { pool: all, holder: &self.tenant, waiting_max: WAITING_MAX };
-            return Ok(Working { _user: None, _tenant: self.wait_in(line, seats, precedence, until).await? });
-        };
-
-        let users = self.queue.find_pool_of_users(&self.tenant);
-        let line = Line { pool: &users, holder, waiting_max: *waiting_max };
-        let of_user = self.wait_in(line, seats, precedence, until).await?;
+        let first = self.wait_in(self.find_line(user), seats, precedence, until).await?;
+        if user.is_none() {
+            return Ok(Working { _user: None, _tenant: first });
+        }
 
         // The request has had its turn, so it does not queue a second time behind a flood of system components.
-        let line = Line { pool: all, holder: &self.tenant, waiting_max: WAITING_MAX };
-        let of_tenant = self.wait_in(line, of_user.amount(), Precedence::Begun, until).await?;
-        Ok(Working { _user: Some(of_user), _tenant: of_tenant })
+        let of_tenant = self.wait_in(self.find_line(None), first.amount(), Precedence::Begun, until).await?;
+        Ok(Working { _user: Some(first), _tenant: of_tenant })
     }
 
     async fn wait_in(
@@ -260,16 +258,15 @@ impl QueuePlace {
 }
 
 /// The requests of one holder that wait for a pool.
-#[derive(Clone, Copy)]
 struct Line<'a> {
-    pool: &'a Arc<Pool>,
+    pool: Arc<Pool>,
     holder: &'a Holder,
     waiting_max: usize,
 }
 
 impl Line<'_> {
-    fn refuses(self, precedence: Precedence, until: Instant) -> bool {
-        let Self { pool, holder, waiting_max } = self;
+    fn refuses(&self, precedence: Precedence, until: Instant) -> bool {
+        let Self { ref pool, holder, waiting_max } = *self;
         let waiting = pool.count_waiting(holder);
         match precedence {
             Precedence::New { now } => {

@@ -1,8 +1,8 @@
 //! [`RefusalPacer`]: spaces out the responses with status 429.
 //!
 //! A client that ignores `Retry-After` sends its next request as soon as it has the answer. Without a delay, such
-//! clients would leave no CPU time to the work that has begun, however little a refusal costs. While
-//! a refusal waits, it costs nothing and occupies a stream of its client.
+//! clients would leave no CPU time to the work that has begun, however little a refusal costs. While a refusal waits,
+//! it costs nothing and occupies a stream of its client.
 
 use std::time::Duration;
 
