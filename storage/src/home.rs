@@ -317,11 +317,15 @@ pub(crate) fn lock(dir: &Path) -> Result<File, HomeError> {
     create_private(dir)?;
 
     let path = dir.join("LOCK");
-    let lock = files::create_file(&path).map_err(io_error(&path))?;
-    match lock.try_lock() {
-        Ok(()) => Ok(lock),
+    lock_file(files::create_file(&path).map_err(io_error(&path))?, dir)
+}
+
+/// Locks a file that stands for the directory `dir`, until the result is closed.
+pub(crate) fn lock_file(file: File, dir: &Path) -> Result<File, HomeError> {
+    match file.try_lock() {
+        Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(HomeError::InUse(dir.into())),
-        Err(TryLockError::Error(source)) => Err(io_error(&path)(source).into()),
+        Err(TryLockError::Error(source)) => Err(io_error(dir)(source).into()),
     }
 }
 
@@ -333,15 +337,18 @@ pub(crate) fn create_private(dir: &Path) -> Result<(), HomeError> {
     }
     quilt_durable::durable_directory(dir).map_err(io_error(dir))?;
 
-    // The mode of an empty directory is corrected, since it was created for this replica. If it has data, the operator
-    // has to decide about its mode.
-    if let Err(error) = check_mode(dir) {
-        if !files::names(dir).map_err(io_error(dir))?.is_empty() {
-            return Err(error);
-        }
+    check_mode_unless_empty(dir)?;
+    if check_mode(dir).is_err() {
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(io_error(dir))?;
     }
     Ok(())
+}
+
+/// The mode of an empty directory can be corrected, since it was created for this replica. If it has data, the operator
+/// has to decide about its mode.
+pub(crate) fn check_mode_unless_empty(dir: &Path) -> Result<(), HomeError> {
+    let Err(error) = check_mode(dir) else { return Ok(()) };
+    if files::names(dir).map_err(io_error(dir))?.is_empty() { Ok(()) } else { Err(error) }
 }
 
 /// Says why a directory without a log is not a new one: its replica has been a member, so it has lost its vote.

@@ -7,7 +7,7 @@
 //! A restore builds a whole data directory in `restoring/`, and takes effect when that is renamed to `restoring.done/`.
 //! Its files are then moved into place one by one. After a crash, the next start goes on with that.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -105,30 +105,68 @@ pub struct RestoreOptions<'a> {
 
 /// Marks a directory without a replica, from before a backup is read for it until the restore takes effect. If the
 /// restore is killed meanwhile, a start finds it [unfinished](is_unfinished), and creates no empty control plane.
+///
+/// When the restore fails, dropping this leaves the directory as it was.
 #[derive(Debug)]
 pub struct RestoreMark {
-    /// The directories that are deleted when this is dropped, if they are empty. The mark of an earlier restore that was
-    /// killed is not among them.
+    dir: PathBuf,
+    /// False beside the mark of an earlier restore that was killed, which has to stay.
+    is_new: bool,
+    /// The directory and its parents, as far as they were created, outermost first.
     created: Vec<PathBuf>,
+    /// The permissions of the directory, if it was there before.
+    permissions: Option<Permissions>,
+    /// Keeps out a second restore, which would lose its mark when this one fails.
+    lock: Option<File>,
 }
 
 impl RestoreMark {
+    /// Refuses a directory whose mode a restore would refuse. Changes nothing.
+    ///
     /// # Errors
-    /// The directory has files and is not private, or the mark cannot be created.
-    pub fn set(dir: &Path) -> Result<Self, HomeError> {
-        let mark = dir.join(BEGUN);
-        let created = [&mark, dir].into_iter().filter(|path| !path.exists()).map(Path::to_owned).collect();
+    /// The directory has files and is not private.
+    pub fn check(dir: &Path) -> Result<(), HomeError> {
+        if dir.exists() { home::check_mode_unless_empty(dir) } else { Ok(()) }
+    }
 
+    /// # Errors
+    /// The directory has files and is not private, another restore is running in it, or the mark cannot be created.
+    pub fn set(dir: &Path) -> Result<Self, HomeError> {
+        let mut mark = Self { dir: dir.to_owned(), is_new: false, created: Vec::new(), permissions: None, lock: None };
+
+        // A parent that cannot be created is reported below.
+        let parents = Vec::from_iter(dir.ancestors().skip(1));
+        let created = parents.into_iter().rev().filter(|parent| std::fs::create_dir(parent).is_ok());
+        mark.created.extend(created.map(Path::to_owned));
+
+        match std::fs::metadata(dir) {
+            Ok(found) => mark.permissions = Some(found.permissions()),
+            Err(_) => mark.created.push(dir.to_owned()),
+        }
         home::create_private(dir)?;
-        quilt_durable::durable_directory(&mark).map_err(io_error(&mark))?;
-        Ok(Self { created })
+
+        let begun = dir.join(BEGUN);
+        let is_new = !begun.exists();
+        let opened = quilt_durable::durable_directory(&begun).and_then(|()| File::open(&begun));
+        mark.lock = Some(home::lock_file(opened.map_err(io_error(&begun))?, dir)?);
+        mark.is_new = is_new;
+        Ok(mark)
     }
 }
 
 impl Drop for RestoreMark {
     fn drop(&mut self) {
-        for directory in &self.created {
-            let _is_gone_or_not_empty = std::fs::remove_dir(directory);
+        // Only empty directories are removed, so errors are expected.
+        if self.is_new {
+            let _is_gone = std::fs::remove_dir(self.dir.join(BEGUN));
+        }
+        if let Some(permissions) = self.permissions.take()
+            && files::names(&self.dir).is_ok_and(|names| names.is_empty())
+        {
+            let _stays_private = std::fs::set_permissions(&self.dir, permissions);
+        }
+        for directory in self.created.iter().rev() {
+            let _is_in_use = std::fs::remove_dir(directory);
         }
     }
 }

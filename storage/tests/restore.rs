@@ -1,8 +1,8 @@
 //! Backups are restored completely, and any damaged byte of one is detected.
 
 use std::fs::Permissions;
-use std::mem::ManuallyDrop;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
 use std::sync::Arc;
 
 use quilt_proto::{Entry, Key, Op, Revision, Txn};
@@ -103,9 +103,9 @@ fn the_mark_of_a_killed_restore_stays_until_one_takes_effect() {
     std::fs::write(&file, saved(&dir)).expect("writes");
     let new = dir.path().join("new");
     std::fs::create_dir(&new).expect("creates");
-    std::fs::set_permissions(&new, Permissions::from_mode(0o755)).expect("sets the usual mode");
+    std::fs::set_permissions(&new, Permissions::from_mode(0o700)).expect("sets the mode");
 
-    let _killed = ManuallyDrop::new(RestoreMark::set(&new).expect("marks"));
+    std::fs::create_dir(new.join("restoring.begun")).expect("the mark of a killed restore");
     drop(RestoreMark::set(&new).expect("marks again"));
     assert!(has_unfinished_restore(&new));
 
@@ -114,6 +114,42 @@ fn the_mark_of_a_killed_restore_stays_until_one_takes_effect() {
     let options = RestoreOptions { identity: identity(), epoch: 1_000, state, vote: "vote".into() };
     restore(&file, &new, &options).expect("restores").commit().expect("commits");
     assert!(!has_unfinished_restore(&new));
+}
+
+#[test]
+fn a_second_restore_does_not_remove_the_mark_of_a_running_one() {
+    let dir = TempDir::new().expect("a directory");
+    let new = dir.path().join("new");
+
+    let _running = RestoreMark::set(&new).expect("marks");
+
+    assert!(matches!(RestoreMark::set(&new), Err(HomeError::InUse(_))));
+    assert!(has_unfinished_restore(&new));
+}
+
+#[test]
+fn a_failed_restore_leaves_the_directories_as_they_were() {
+    let dir = TempDir::new().expect("a directory");
+    let kept = dir.path().join("kept");
+    std::fs::create_dir(&kept).expect("creates");
+    std::fs::set_permissions(&kept, Permissions::from_mode(0o755)).expect("sets the usual mode");
+    let find_mode = |path: &Path| path.metadata().expect("it exists").mode() & 0o777;
+    let count_entries = |path: &Path| path.read_dir().expect("it exists").count();
+
+    for target in ["kept", "a/b/c", "kept/a", "a/../kept", "a/../kept/b"] {
+        let target = dir.path().join(target);
+        RestoreMark::check(&target).expect("it is empty");
+        let mark = RestoreMark::set(&target).expect("marks");
+        assert_eq!(find_mode(&target), 0o700);
+
+        drop(mark);
+        let found = (count_entries(dir.path()), count_entries(&kept), find_mode(&kept));
+        assert_eq!(found, (1, 0, 0o755), "{}", target.display());
+    }
+
+    std::fs::write(kept.join("notes"), "mine").expect("writes");
+    assert!(matches!(RestoreMark::check(&kept), Err(HomeError::Mode { .. })));
+    assert!(matches!(RestoreMark::set(&kept), Err(HomeError::Mode { .. })));
 }
 
 /// Any changed byte and any truncation of a backup is detected.

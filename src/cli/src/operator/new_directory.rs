@@ -25,6 +25,9 @@ use crate::server::{LISTEN, PEER_LISTEN, reachable};
 const OF_FORMER_REPLICA: [&str; 4] =
     ["QUILTD_ID", "QUILTD_INITIAL_CLUSTER", "QUILTD_JOIN", "QUILTD_REPLICA_TOKEN_FILE"];
 
+/// What a replica has from its first start on.
+const DATA_OF_REPLICA: [&str; 3] = ["identity", "log", "state"];
+
 /// The flags of `quiltd server` that say where the restored replica is. They are written to its `server.env`.
 #[derive(Debug, Default, clap::Args)]
 pub(super) struct Addresses {
@@ -85,16 +88,12 @@ impl Addresses {
     }
 }
 
-/// Marks a directory into which a new replica can be restored. Any other is left for the restore to refuse.
-pub(super) fn mark_if_free(data_dir: &Path) -> anyhow::Result<Option<RestoreMark>> {
-    let is_free = find_part_of_replica(data_dir).is_none()
+/// Marks a directory in which a start would create a control plane: an empty one, or one with only the keys of a replica.
+pub(super) fn mark_unless_used(data_dir: &Path) -> anyhow::Result<Option<RestoreMark>> {
+    let is_unused = !DATA_OF_REPLICA.iter().any(|name| data_dir.join(name).exists())
         && !quilt_storage::has_pending_restore(data_dir)
         && Owner::read(data_dir, false).is_ok();
-    Ok(is_free.then(|| RestoreMark::set(data_dir)).transpose()?)
-}
-
-fn find_part_of_replica(data_dir: &Path) -> Option<&'static str> {
-    ["identity", "log", "state", "bootstrap.json", "tls"].into_iter().find(|name| data_dir.join(name).exists())
+    Ok(is_unused.then(|| RestoreMark::set(data_dir)).transpose()?)
 }
 
 /// Refuses a directory that has the data or the keys of a replica. Other files may be there, such as the backup, or a
@@ -106,7 +105,8 @@ pub(super) fn require_free(data_dir: &Path, key: &KeyFile) -> anyhow::Result<()>
         path.exists() && !present().is_ok_and(|present| present.fingerprint() == key.fingerprint())
     };
 
-    if let Some(name) = find_part_of_replica(data_dir).or_else(|| has_other_key().then_some("root.key")) {
+    let part = DATA_OF_REPLICA.into_iter().chain(["bootstrap.json", "tls"]).find(|name| data_dir.join(name).exists());
+    if let Some(name) = part.or_else(|| has_other_key().then_some("root.key")) {
         let dir = data_dir.display();
         return Err(Failure::Refused(format!("directory '{dir}' is not empty: it has {name}"))).hint(
             "stop its replica and move its files aside, or choose another with --data-dir; to restore that replica in \
@@ -182,11 +182,26 @@ mod tests {
     fn a_start_is_refused_while_a_backup_is_read() -> anyhow::Result<()> {
         let data_dir = std::env::temp_dir().join(format!("quiltd-marked-{}", uuid::Uuid::new_v4()));
 
-        let mark = mark_if_free(&data_dir)?;
+        let mark = mark_unless_used(&data_dir)?;
         assert!(identity::owner::settle_restore(&data_dir).is_err());
 
         drop(mark);
         assert!(!data_dir.exists(), "a restore that is refused leaves nothing");
         Ok(())
+    }
+
+    #[test]
+    fn a_directory_with_only_keys_is_marked_too() -> anyhow::Result<()> {
+        let data_dir = std::env::temp_dir().join(format!("quiltd-marked-{}", uuid::Uuid::new_v4()));
+        files::private_dir(&data_dir)?;
+        let paths = ReplicaFiles::new(&data_dir);
+        identity::create(&paths, ReplicaId(1), &["localhost".to_owned()])?;
+
+        let mark = mark_unless_used(&data_dir)?;
+        assert!(identity::owner::settle_restore(&data_dir).is_err());
+
+        drop(mark);
+        identity::owner::settle_restore(&data_dir)?;
+        Ok(std::fs::remove_dir_all(data_dir)?)
     }
 }

@@ -24,7 +24,7 @@ use quilt_host::{identity, output};
 use quilt_kube_api::control_plane::{Roster, Standing};
 use quilt_proto::{Key, ReplicaId};
 use quilt_raft::{EpochName, Feature, NewEpoch, RecoveryError};
-use quilt_storage::{Home, HomeError, Identity};
+use quilt_storage::{Home, HomeError, Identity, RestoreMark};
 use serde_json::{Value, json};
 
 use super::backup::{Backup, Contents, read_key};
@@ -202,7 +202,11 @@ impl Restore {
     pub(super) fn run(self) -> anyhow::Result<()> {
         // The mark comes before all that can take long, and is dropped after the backup's copy in the directory.
         let dir = self.target.data_dir.as_path();
-        let _mark = if self.root_key.is_some() && !self.dry_run { new_directory::mark_if_free(dir)? } else { None };
+        let has_any_key = self.root_key.is_some() || ReplicaFiles::new(dir).bootstrap().exists();
+        let _mark = if has_any_key && !self.dry_run { new_directory::mark_unless_used(dir)? } else { None };
+        if self.dry_run {
+            RestoreMark::check(dir)?;
+        }
 
         let backup = Backup::find(&self.file, &self.store)?;
         let given = self.root_key.as_deref().map(read_key).transpose()?;

@@ -128,7 +128,9 @@ pub fn settle_restore(data_dir: &Path) -> anyhow::Result<()> {
     quilt_storage::finish_restore(data_dir)?;
     if quilt_storage::has_unfinished_restore(data_dir) && Home::identity_of(data_dir)?.is_none() {
         let error = format!("the restore into directory '{}' is not finished", data_dir.display());
-        return Err(Failure::Refused(error)).hint("run quiltd backup restore again, or empty the directory");
+        return Err(Failure::Refused(error)).hint(
+            "run quiltd backup restore again; for a new control plane, delete the directories restoring* in it instead",
+        );
     }
     Ok(())
 }
