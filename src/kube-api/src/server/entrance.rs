@@ -143,7 +143,7 @@ async fn serve_path(
     }
 
     let _seat = permit.begin().await?;
-    match (target, method == Method::GET) {
+    match (target, matches!(*method, Method::GET | Method::HEAD)) {
         (target @ (Target::Metrics | Target::HealthMetrics), true) => metrics::serve(&request, &target).await,
         (target @ (Target::History | Target::Commands), true) => Box::pin(history::serve(request, target)).await,
         (Target::Export, true) => Box::pin(restore::export(request)).await,

@@ -1,5 +1,6 @@
 //! Tests the paths that are not resources: version, health, discovery and OpenAPI.
 
+use axum::body::Body;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -38,7 +39,7 @@ async fn version_health_and_discovery() {
 
     let tag = answer.headers["etag"].clone();
     let request = Plane::request(Method::GET, "/apis").header("accept", aggregated).header("if-none-match", tag);
-    let known = plane.call(request.body(axum::body::Body::empty()).expect("a request")).await;
+    let known = plane.call(request.body(Body::empty()).expect("a request")).await;
     assert_eq!(known.status, 304);
     assert_eq!(known.bytes.len(), 0);
 }
@@ -87,7 +88,7 @@ async fn open_api_v2() {
 
     let request =
         Plane::request(Method::GET, "/openapi/v2").header("accept", protobuf).header("accept-encoding", "gzip");
-    let gzip = plane.call(request.body(axum::body::Body::empty()).expect("a request")).await;
+    let gzip = plane.call(request.body(Body::empty()).expect("a request")).await;
     assert_eq!(gzip.headers["content-encoding"], "gzip");
     assert_eq!(gzip.headers["etag"], plain.headers["etag"]);
     assert_eq!(gzip.headers["content-length"], gzip.bytes.len().to_string());
@@ -158,7 +159,7 @@ async fn errors_of_discovery() {
     let ask = async |key: &str, path: &str, accept: &str| {
         let request =
             http::Request::get(path).header("accept", accept).header("authorization", format!("Bearer {key}"));
-        plane.call(request.body(axum::body::Body::empty()).expect("a request")).await
+        plane.call(request.body(Body::empty()).expect("a request")).await
     };
 
     let refused = ask(TENANT, "/api", "application/json").await.refusal(403, "Forbidden");
@@ -178,4 +179,14 @@ async fn errors_of_discovery() {
     }
 
     assert_eq!(ask(TENANT, "/clusters/c1/apis", aggregated).await.status, 200);
+}
+
+#[tokio::test]
+async fn head_is_answered_like_get() {
+    let plane = Plane::start().await;
+
+    for path in ["/version", "/healthz", "/metrics", "/metrics/slis"] {
+        let request = Plane::request(Method::HEAD, path).body(Body::empty()).expect("a request");
+        assert_eq!(plane.send(request).await.status(), 200, "{path}");
+    }
 }

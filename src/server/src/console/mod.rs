@@ -134,6 +134,11 @@ impl Console {
     }
 }
 
+/// Whether a request is for one of the files that a page of the console loads.
+pub(crate) fn is_file(method: &Method, path: &str) -> bool {
+    find_page(method, path) == Some(Page::File)
+}
+
 fn find_page(method: &Method, path: &str) -> Option<Page> {
     if !matches!(*method, Method::GET | Method::HEAD) {
         return None;

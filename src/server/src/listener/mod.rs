@@ -5,6 +5,7 @@
 //! and there also its address, as `ConnectInfo`. Behind a trusted proxy that is the address that the proxy has named.
 
 mod cork;
+mod grace;
 mod proxies;
 
 use std::net::SocketAddr;
@@ -15,10 +16,11 @@ use axum::body::Body;
 use axum::extract::ConnectInfo;
 use futures::FutureExt;
 use futures::future::Either;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
+use hyper::header::CONTENT_LENGTH;
 use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
@@ -32,9 +34,10 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use self::cork::Cork;
+use self::grace::Grace;
 pub(crate) use self::proxies::Proxies;
 use crate::connections::{CloseReason, Connection, ConnectionLimits, Connections};
-use crate::console::{Console, Port};
+use crate::console::{self, Console, Port};
 use crate::header_limit::HeaderLimit;
 use crate::kv::Kv;
 use crate::multiplexed::Multiplexed;
@@ -54,8 +57,6 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const LEADER_CHECKS_MAX: u32 = 4;
 /// How long an idle client may take to close its connection after it was asked to.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a new connection stays open on a replica without contact to a majority: long enough to ask for its status.
-const WITHOUT_CONTACT: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The APIs that a listener serves.
@@ -284,10 +285,10 @@ where
     let stream = Cork::new(HeaderLimit::new(stream, Arc::clone(&connection), peer.ip()), http2);
     let requests = Arc::clone(&connection);
 
-    // Without contact to a majority the connection is closed: a client that connects again may get another replica from
-    // DNS or a load balancer.
-    let contact_lost = services.replica.contact_lost();
-    let contact_lost = Box::pin(tokio::time::sleep(WITHOUT_CONTACT).then(|()| contact_lost));
+    let grace = Arc::new(Grace::begin());
+    let renewed = Arc::clone(&grace);
+    let replica = services.replica.clone();
+    let contact_lost = Box::pin(grace.wait_for_end(|| replica.contact_lost()));
 
     let extension = connection.create_extension();
     let closer = connection.create_closer();
@@ -299,7 +300,12 @@ where
         let guard = requests.request();
         let client = services.proxies.find_client(peer, request.headers());
         let arrival = services.proxies.classify(&request);
+        if console::is_file(request.method(), request.uri().path()) {
+            renewed.renew();
+        }
 
+        // hyper leaves out the body of a response to HEAD only in HTTP/1.
+        let wants_no_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let is_passthrough = services.proxies.is_passthrough(&request);
         let handled = if is_passthrough {
             let upgrade = hyper::upgrade::on(&mut request);
@@ -312,6 +318,9 @@ where
         handled.map(move |result| {
             result.map(|mut response| {
                 arrival.adapt(&mut response);
+                if wants_no_body {
+                    remove_body(&mut response);
+                }
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS && !is_passthrough {
                     guard.keep_busy();
                 }
@@ -345,6 +354,14 @@ where
         }
     }
     None
+}
+
+/// Drops the body of a response, which still announces its length.
+fn remove_body(response: &mut Response<Body>) {
+    let body = std::mem::take(response.body_mut());
+    if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
+        response.headers_mut().insert(CONTENT_LENGTH, length.into());
+    }
 }
 
 #[cfg(test)]

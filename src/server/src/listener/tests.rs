@@ -206,6 +206,25 @@ async fn idle_http2_connections_are_closed() {
     assert_eq!(body, "firstsecond");
 }
 
+#[tokio::test]
+async fn head_over_http2_gets_the_length_but_not_the_body() {
+    let fixture = Fixture::start(patient_limits()).await;
+    let (mut sender, _connection) = fixture.http2().await;
+
+    for path in ["/version", "/api/client", "/apis/unknown"] {
+        let mut exchange = async |method| {
+            let request = Request::builder().method(method).uri(format!("http://x{path}")).body(Body::empty());
+            let (parts, body) = sender.send_request(request.expect("a request")).await.expect("an answer").into_parts();
+            (parts, axum::body::to_bytes(Body::new(body), usize::MAX).await.expect("a clean end"))
+        };
+
+        let (head, body) = exchange(Method::HEAD).await;
+        assert_eq!(body, "", "{path}");
+        assert_ne!(head.headers[CONTENT_LENGTH], "0", "{path}");
+        assert_ne!(exchange(Method::GET).await.1, "", "{path}");
+    }
+}
+
 /// At the limit, a new connection replaces the one that has been idle the longest. If all are busy, it is refused.
 #[tokio::test]
 async fn idle_connections_are_closed_for_new_ones() {

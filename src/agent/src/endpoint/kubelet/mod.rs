@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt, stream};
-use http::{Method, Request, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, Version, header};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -176,7 +176,10 @@ impl KubeletServer {
             let metrics = metrics.clone();
             async move {
                 let is_upgrade = request.headers().contains_key(header::UPGRADE);
-                Ok::<_, Infallible>(if is_upgrade && client == Client::Authenticated {
+                // hyper leaves out the body of a response to HEAD only in HTTP/1.
+                let wants_no_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
+
+                let response = if is_upgrade && client == Client::Authenticated {
                     streaming.respond(request).map(box_body)
                 } else if request.method() == Method::CONNECT && may_connect {
                     streaming.connect(request).await.map(box_body)
@@ -184,7 +187,8 @@ impl KubeletServer {
                     response
                 } else {
                     handle(&pods, client, &request)
-                })
+                };
+                Ok::<_, Infallible>(if wants_no_body { response.map(|_| Body::default()) } else { response })
             }
         });
 

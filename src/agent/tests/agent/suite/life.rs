@@ -227,6 +227,10 @@ async fn only_the_control_plane_can_read_logs(plane: &Plane) {
     let health = plane.log_client(None).get(plane.log_url("/healthz").await).send().await.expect("a response");
     assert_eq!(health.text().await.expect("text"), "ok");
 
+    let http2 = reqwest::Client::builder().no_proxy().http2_prior_knowledge().tls_danger_accept_invalid_certs(true);
+    let probe = http2.build().expect("a client").head(plane.log_url("/healthz").await).send().await;
+    assert_eq!(probe.expect("a response").text().await.expect("a clean end"), "");
+
     assert_eq!(output(plane, "/containerLogs/default/nobody/main").await.0, 404);
     assert_eq!(output(plane, "/containerLogs/default/p/main?tailLines=x").await.0, 400);
 
