@@ -37,8 +37,7 @@ pub enum Form {
     /// A few seconds, on a host that may be busy with other work. Clients are patient, and goodput is not judged.
     Sample,
     Long,
-    /// As long, but the clients have so many streams that delayed refusals hold none of their requests back. They are
-    /// patient, and goodput is only reported: a virtual machine that becomes a fifth slower meanwhile would fail the test.
+    /// As long, but the clients are patient, and have so many streams that delayed refusals hold none of their requests back.
     ManyStreams,
 }
 
@@ -248,7 +247,7 @@ impl Report {
         let unclear = Vec::from_iter(failed.iter().filter(|(error, _)| !is_expected(error)).take(5));
         ensure!(unclear.is_empty(), "requests were neither served nor clearly refused: {unclear:#?}");
 
-        if form == Form::Long {
+        if form != Form::Sample {
             let Goodput { peak, overloaded } = self.goodput;
             ensure!(!refused.is_empty(), "nothing was refused, so the replicas were not overloaded");
             ensure!(overloaded > peak / 2.0, "goodput has fallen from {peak:.0} to {overloaded:.0} a second");

@@ -27,13 +27,13 @@ async fn goodput_survives_small_writes_in_the_long_form() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes; needs root"]
-async fn many_streams_of_small_writes_stop_no_lease_in_the_long_form() -> Result<()> {
+async fn goodput_survives_many_streams_of_small_writes_in_the_long_form() -> Result<()> {
     run(Kind::SmallWrites, Form::ManyStreams).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes; needs root"]
-async fn many_streams_of_large_gets_stop_no_lease_in_the_long_form() -> Result<()> {
+async fn goodput_survives_many_streams_of_large_gets_in_the_long_form() -> Result<()> {
     run(Kind::LargeGets, Form::ManyStreams).await
 }
 

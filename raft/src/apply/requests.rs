@@ -25,6 +25,7 @@ use quilt_proto::{Outcome, RequestId, Txn, outcome};
 use quilt_state::{Machine, RequestOutcome, Store};
 use tokio::sync::{Notify, oneshot};
 
+use crate::apply::gathering::Gathering;
 use crate::apply::queue_pools::WriteClaims;
 use crate::base::error::{OverBudget, ProposeError};
 use crate::base::host::{self, watch};
@@ -74,6 +75,8 @@ pub(crate) enum RequestResult {
 pub(crate) struct AdmittedTxn {
     pub(crate) txn: Txn,
     pub(crate) claims: WriteClaims,
+    /// Whether it may wait for others, until [`Requests::end_gathering`] is called.
+    pub(crate) is_patient: bool,
 }
 
 struct OpenRequest {
@@ -116,6 +119,7 @@ struct Table {
     open: BTreeMap<u64, OpenRequest>,
     /// Requests to send, in order, so that sending does not search all open ones.
     due: VecDeque<u64>,
+    gathering: Gathering,
     /// The leadership that requests were last sent to.
     sent_to: u64,
     /// When the first request was sent to that leadership.
@@ -157,6 +161,7 @@ impl Requests {
             next: 1,
             open: BTreeMap::new(),
             due: VecDeque::new(),
+            gathering: Gathering::default(),
             sent_to: 0,
             led_since: TypeConfig::now(),
             check_at: TypeConfig::now(),
@@ -193,7 +198,7 @@ impl Requests {
     pub(crate) fn begin(
         &self,
         session: u64,
-        AdmittedTxn { mut txn, claims }: AdmittedTxn,
+        AdmittedTxn { mut txn, claims, is_patient }: AdmittedTxn,
         expires_at_ms: u64,
         deadline: Duration,
         fence: Option<LeaderId>,
@@ -215,7 +220,8 @@ impl Requests {
         table.next += 1;
 
         let (reply, answer) = oneshot::channel();
-        let deadline = TypeConfig::now() + deadline;
+        let now = TypeConfig::now();
+        let deadline = now + deadline;
         let open = OpenRequest {
             txn: Arc::new(txn),
             bytes,
@@ -235,10 +241,22 @@ impl Requests {
 
         table.open.insert(sequence, open);
         table.due.push_back(sequence);
+        let due = table.due.len();
+        let has_joined = table.gathering.join(is_patient, due, now);
         drop(table);
 
-        self.wake.notify_one();
+        // The first write of a gathering wakes the forwarder too, whose timer then ends the gathering in time.
+        if !has_joined {
+            self.wake.notify_one();
+        }
         Ok(answer)
+    }
+
+    /// Lets the patient requests go, because no further ones are being planned.
+    pub(crate) fn end_gathering(&self) {
+        if self.table.lock().gathering.end() {
+            self.wake.notify_one();
+        }
     }
 
     /// Returns requests to send to the current leadership: requests that were never sent, were sent to an earlier
@@ -251,6 +269,11 @@ impl Requests {
         let table = &mut *table;
 
         let is_new_leadership = leadership != table.sent_to;
+        if !is_new_leadership && table.gathering.is_holding(now) {
+            return None;
+        }
+        table.gathering.end();
+
         if is_new_leadership {
             table.led_since = now;
             table.one_by_one_until = None;
@@ -567,6 +590,36 @@ mod tests {
             assert!(requests.take_due(0, 9, usize::MAX).is_none(), "the next waits for the answer");
             requests.refused(7, sequence);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn patient_requests_go_together_with_whatever_ends_their_wait() {
+        let requests = Requests::new(Mark::default());
+        requests.table.lock().session = Some(7);
+        let begin = |is_patient| {
+            let admitted = AdmittedTxn { is_patient, ..AdmittedTxn::default() };
+            requests.begin(7, admitted, 1_000, Duration::from_secs(60), None, None).expect("accepted")
+        };
+        let send_to = |leadership| requests.take_due(leadership, 99, usize::MAX).map_or(0, |batch| batch.txns.len());
+        let gather = || {
+            let answers = [begin(true), begin(true)];
+            assert_eq!(send_to(0), 0);
+            answers
+        };
+
+        let _answers = (gather(), begin(false));
+        assert_eq!(send_to(0), 3, "a write that is not patient");
+
+        let _answers = gather();
+        requests.end_gathering();
+        assert_eq!(send_to(0), 2, "an idle API");
+
+        let _answers = gather();
+        tokio::time::advance(Duration::from_millis(100)).await;
+        assert_eq!(send_to(0), 2, "time");
+
+        let _answers = gather();
+        assert_eq!(send_to(1), 9, "a new leader gets all that are open");
     }
 
     /// While one attempt may still be applied, the refusal of another attempt does not answer the request.

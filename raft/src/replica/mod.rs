@@ -58,6 +58,7 @@ use quilt_shares::{Holder, Pools};
 use quilt_state::{Feature, Store};
 use quilt_storage::LogEngine;
 
+use crate::apply::gathering;
 use crate::apply::outcome_waiters::OutcomeWaiters;
 use crate::apply::queue_pools::QueuePools;
 use crate::apply::requests::{AdmittedTxn, RequestResult, Requests, TXN_ENCODED_BYTES_MAX};
@@ -65,7 +66,7 @@ use crate::apply::retention::Retention;
 use crate::apply::state_machine::Raft;
 use crate::base::duration::millis;
 use crate::base::error::{AskError, OpenError, ProposeError, ReadError, StopReason};
-use crate::base::host::{Handle, JoinHandle, Threads, wait_for_raft, watch};
+use crate::base::host::{Handle, JoinHandle, Threads, call_when_idle, wait_for_raft, watch};
 use crate::base::leader_id::LeaderId;
 use crate::base::stopwatch::Stage;
 use crate::base::types::TypeConfig;
@@ -287,13 +288,19 @@ impl Replica {
         let holder = self.find_holder_of_write(&txn);
         let left = deadline.saturating_sub(began.elapsed());
         let claims = self.inner.queue_pools.admit_write(&holder, bytes, left).await?;
-        let txn = AdmittedTxn { txn, claims };
+        let stopwatch = stage.as_ref().map(|stage| stage.0.clone());
+        let is_patient = stopwatch.as_ref().is_some_and(|stopwatch| gathering::is_patient(stopwatch, bytes));
+        let txn = AdmittedTxn { txn, claims, is_patient };
 
         let left = deadline.saturating_sub(began.elapsed());
         let timeout_ms = millis(left).saturating_add(EXPIRY_MARGIN_MS);
         let expires_at_ms = self.inner.clock.now_ms().saturating_add(timeout_ms);
-        let stopwatch = stage.as_ref().map(|stage| stage.0.clone());
         let answer = self.inner.requests.begin(session, txn, expires_at_ms, left, fence, stopwatch)?;
+        if is_patient {
+            let requests = Arc::clone(&self.inner.requests);
+            call_when_idle(move || requests.end_gathering());
+        }
+
         let answer = wait_for_raft(answer).await;
         self.inner.applied.statistics.commit.observe_since(began);
 

@@ -32,6 +32,8 @@ struct IoWaker {
     queued: Mutex<Vec<Waker>>,
     /// The number of workers that do not sleep.
     awake: AtomicIsize,
+    /// See [`call_when_idle`].
+    when_idle: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
 /// Builds a runtime in which a call that waits for the Raft thread wakes only one worker. `builder` must enable I/O.
@@ -40,11 +42,12 @@ struct IoWaker {
 /// The process has no threads or file descriptors left.
 pub fn build_api_runtime(builder: &mut Builder) -> io::Result<Runtime> {
     let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-    let io_waker = Arc::new(IoWaker { event, queued: Mutex::default(), awake: AtomicIsize::new(0) });
+    let io_waker =
+        Arc::new(IoWaker { event, queued: Mutex::default(), awake: AtomicIsize::new(0), when_idle: Mutex::default() });
 
     let [started, parked, unparked] = [(); 3].map(|()| Arc::clone(&io_waker));
     builder.on_thread_start(move || CURRENT.with(|current| drop(current.set(Arc::clone(&started)))));
-    builder.on_thread_park(move || parked.count_awake(-1));
+    builder.on_thread_park(move || parked.fall_asleep());
     builder.on_thread_unpark(move || unparked.count_awake(1));
     let runtime = builder.build()?;
     io_waker.count_awake(runtime.metrics().num_workers().cast_signed());
@@ -83,7 +86,25 @@ pub(crate) fn wake_together<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
+/// Calls `action` when a worker of the current runtime next runs out of tasks, unless another action replaces it first.
+/// Outside of a runtime from [`build_api_runtime`], calls it at once.
+pub(crate) fn call_when_idle(action: impl FnOnce() + Send + 'static) {
+    match CURRENT.with(|current| current.get().cloned()) {
+        Some(io_waker) => *io_waker.when_idle.lock() = Some(Box::new(action)),
+        None => action(),
+    }
+}
+
 impl IoWaker {
+    fn fall_asleep(&self) {
+        self.count_awake(-1);
+
+        let action = self.when_idle.lock().take();
+        if let Some(action) = action {
+            action();
+        }
+    }
+
     fn count_awake(&self, change: isize) {
         self.awake.fetch_add(change, Ordering::Relaxed);
     }
@@ -241,6 +262,22 @@ mod tests {
         for _ in 0..3 {
             finished.recv_timeout(DEADLINE).expect("woken");
         }
+    }
+
+    #[test]
+    fn an_action_waits_until_a_worker_has_no_task() {
+        let runtime = build_api_runtime(Builder::new_multi_thread().worker_threads(1).enable_io()).expect("a runtime");
+        let (done, finished) = mpsc::channel();
+
+        runtime.spawn(async move {
+            let idle = done.clone();
+            call_when_idle(move || idle.send("idle").expect("awaited"));
+            crate::base::host::yield_now().await;
+            done.send("task").expect("awaited");
+        });
+
+        let order = [(); 2].map(|()| finished.recv_timeout(DEADLINE).expect("called"));
+        assert_eq!(order, ["task", "idle"]);
     }
 
     #[test]

@@ -15,13 +15,13 @@ mod threads;
 #[cfg(not(simulated))]
 pub use io_waker::build_api_runtime;
 #[cfg(not(simulated))]
-pub(crate) use io_waker::{wait_for_raft, wake_together};
+pub(crate) use io_waker::{call_when_idle, wait_for_raft, wake_together};
 #[cfg(simulated)]
 pub use modelled::until_next_check;
 #[cfg(simulated)]
 pub(crate) use modelled::{
-    Handle, JoinHandle, Runtime, Threads, blocking, random_u64, wait_for_raft, waited_for_cpu, wake_together, wall_ms,
-    watch, yield_now,
+    Handle, JoinHandle, Runtime, Threads, blocking, call_when_idle, random_u64, wait_for_raft, waited_for_cpu,
+    wake_together, wall_ms, watch, yield_now,
 };
 #[cfg(not(simulated))]
 pub use real::until_next_check;

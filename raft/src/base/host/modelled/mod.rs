@@ -29,6 +29,11 @@ pub(crate) const fn wait_for_raft<F: Future + Unpin>(future: F) -> F {
     future
 }
 
+/// Calls `action` at once: work takes no time on a simulated host.
+pub(crate) fn call_when_idle(action: impl FnOnce() + Send + 'static) {
+    action();
+}
+
 /// Runs `work`, whose wake-ups need not be held back here.
 pub(crate) fn wake_together<T>(work: impl FnOnce() -> T) -> T {
     work()
