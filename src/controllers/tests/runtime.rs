@@ -501,11 +501,21 @@ impl Bench {
     }
 }
 
+/// Returns whether exactly `count` clusters have an index in memory.
+fn has_runners(memory: &ClusterMemory, count: usize) -> bool {
+    let mut registry = Registry::default();
+    let mut text = String::new();
+    memory.register_metrics(&mut registry);
+    encode(&mut text, &registry).expect("encoded");
+    text.lines().any(|line| line.starts_with("quiltd_clusters_indexed") && line.ends_with(&format!(" {count}")))
+}
+
 /// The controllers of a disabled tenant do nothing. When the tenant is enabled they continue, and a node that could
 /// send no heartbeats meanwhile has its whole timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disabled_tenant_is_paused() {
-    let bench = Bench::start().await;
+    let memory = ClusterMemory::unlimited();
+    let bench = Bench::start_with(Replica::memory(ReplicaId(1)).await, None, Arc::clone(&memory));
     bench.put_record("clusters", "default", &json!({"tenant_id": "t"})).await;
     bench.put(&key("", "nodes", "n1"), node()).await;
     bench.until("they run", Bench::are_running).await;
@@ -515,6 +525,8 @@ async fn a_disabled_tenant_is_paused() {
 
     bench.put_record("tenants", "t", &json!({"disabled": true})).await;
     bench.until("they stop", async |bench| !bench.are_running().await).await;
+    // A runner that has been told to stop goes on until it next waits, and could still see the Deployment.
+    bench.until("their runner ends", async |_| has_runners(&memory, 0)).await;
     bench.put(&key("apps", "deployments", "web"), deployment(2)).await;
     bench.until("the node is silent", async |_| silence() > 300).await;
     assert!(bench.list("apps", "replicasets").await.is_empty());
@@ -595,14 +607,7 @@ async fn a_lasting_problem_keeps_its_event() {
     let record = Key::new("", "quilt.sh", "clusters", "", "other").expect("valid");
     bench.replica.propose(Txn::new(Vec::new(), vec![Op::put(&record, "{}")]), DEADLINE).await.expect("written");
     bench.until("a second runner", async |bench| bench.controllers.reconcile_now("other").await.is_ok()).await;
-    let has_one_runner = || {
-        let mut registry = Registry::default();
-        let mut text = String::new();
-        memory.register_metrics(&mut registry);
-        encode(&mut text, &registry).expect("encoded");
-        text.lines().any(|line| line.starts_with("quiltd_clusters_indexed") && line.ends_with(" 1"))
-    };
-    bench.until("an idle cluster", async |_| has_one_runner()).await;
+    bench.until("an idle cluster", async |_| has_runners(&memory, 1)).await;
 
     let before = count_reports(&bench).await;
     bench.controllers.reconcile_now("default").await.expect("reconciled");
